@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::request::Request;
+use super::request::request;
 
 /// Creates a token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -19,14 +19,7 @@ pub(crate) struct CreateToken {
     pub user: Option<String>,
 }
 
-impl Request for CreateToken {
-    const NAME: &'static str = "token.create";
-    type Response = CreatedToken;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(CreateToken, "token.create", CreatedToken, read_only);
 
 /// Creates a token on behalf of an HTTP client. It expires no later than the client's own token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -37,28 +30,14 @@ pub(crate) struct DelegateToken {
     pub creator: Option<String>,
 }
 
-impl Request for DelegateToken {
-    const NAME: &'static str = "token.delegate";
-    type Response = CreatedToken;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(DelegateToken, "token.delegate", CreatedToken, read_only);
 
 /// Lists all tokens, without their secrets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListTokens {}
 
-impl Request for ListTokens {
-    const NAME: &'static str = "token.list";
-    type Response = Tokens;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListTokens, "token.list", Tokens, read_only);
 
 /// Revokes a token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,14 +47,7 @@ pub(crate) struct RevokeToken {
     pub name: String,
 }
 
-impl Request for RevokeToken {
-    const NAME: &'static str = "token.revoke";
-    type Response = RevokedToken;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(RevokeToken, "token.revoke", RevokedToken, read_only);
 
 /// A token without its secret.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

@@ -40,6 +40,29 @@ pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
     }
 }
 
+/// Implements [`Request`] for a type, from its name and its response. `read_only` makes
+/// [`Request::is_read_only`] true. A request with other rules implements the trait itself.
+macro_rules! request {
+    ($request:ty, $name:literal, $response:ty) => {
+        request!($request, $name, $response, false);
+    };
+    ($request:ty, $name:literal, $response:ty, read_only) => {
+        request!($request, $name, $response, true);
+    };
+    ($request:ty, $name:literal, $response:ty, $is_read_only:literal) => {
+        impl $crate::protocol::request::Request for $request {
+            const NAME: &'static str = $name;
+            type Response = $response;
+
+            fn is_read_only(&self) -> bool {
+                $is_read_only
+            }
+        }
+    };
+}
+
+pub(crate) use request;
+
 /// A request that yields items until the client disconnects, before its final response.
 pub(crate) trait StreamRequest: Request {
     /// One element of the stream.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Writes a CAR archive of all pins that have a good replica on a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,14 +16,7 @@ pub(crate) struct ExportBackend {
     pub version: u8,
 }
 
-impl Request for ExportBackend {
-    const NAME: &'static str = "backend_export";
-    type Response = ExportedBackend;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ExportBackend, "backend_export", ExportedBackend, read_only);
 
 /// Exports a file or directory as a CAR archive.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -39,14 +32,7 @@ pub(crate) struct Export {
     pub metadata: bool,
 }
 
-impl Request for Export {
-    const NAME: &'static str = "export";
-    type Response = ExportedTree;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(Export, "export", ExportedTree, read_only);
 
 /// Exports a file or directory as Filecoin pieces with a manifest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -59,14 +45,7 @@ pub(crate) struct ExportPieces {
     pub piece_size: u64,
 }
 
-impl Request for ExportPieces {
-    const NAME: &'static str = "export_pieces";
-    type Response = ExportedPieces;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ExportPieces, "export_pieces", ExportedPieces, read_only);
 
 /// The response to [`ExportPieces`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -99,10 +78,7 @@ pub(crate) struct Import {
     pub as_car: bool,
 }
 
-impl Request for Import {
-    const NAME: &'static str = "import";
-    type Response = ImportedTree;
-}
+request!(Import, "import", ImportedTree);
 
 /// The response to [`ExportBackend`].
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use crate::archive::backup::repository::Encryption;
 use crate::archive::backup::restore::Restored;
 use crate::archive::backup::retention::Retention;
 use crate::protocol::failure::{ErrorCode, Failure, usage};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::runtime::{Clock, SystemClock};
 use crate::types::ByteSize;
 use crate::types::input::time::rfc3339;
@@ -100,10 +100,7 @@ pub(crate) struct AddBackupFolder {
     pub must_exist: bool,
 }
 
-impl Request for AddBackupFolder {
-    const NAME: &'static str = "backup_add_folder";
-    type Response = ();
-}
+request!(AddBackupFolder, "backup_add_folder", ());
 
 /// Describes a target without its keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -112,10 +109,7 @@ pub(crate) struct DescribeTarget {
     pub target: TargetName,
 }
 
-impl Request for DescribeTarget {
-    const NAME: &'static str = "backup_describe";
-    type Response = TargetDescription;
-}
+request!(DescribeTarget, "backup_describe", TargetDescription);
 
 /// The response to [`DescribeTarget`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -143,10 +137,7 @@ pub(crate) struct DownloadBackup {
     pub fd: i32,
 }
 
-impl Request for DownloadBackup {
-    const NAME: &'static str = "backup_download";
-    type Response = ();
-}
+request!(DownloadBackup, "backup_download", ());
 
 /// Like [`CreateBackup`], for a configured target.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -158,10 +149,7 @@ pub(crate) struct ExportBackup {
     pub options: Options,
 }
 
-impl Request for ExportBackup {
-    const NAME: &'static str = "backup_export";
-    type Response = Created;
-}
+request!(ExportBackup, "backup_export", Created);
 
 /// Lists the backups of a target.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -172,10 +160,7 @@ pub(crate) struct ListBackups {
     pub backend: Option<String>,
 }
 
-impl Request for ListBackups {
-    const NAME: &'static str = "backup_list";
-    type Response = ListedBackups;
-}
+request!(ListBackups, "backup_list", ListedBackups);
 
 /// Lists a directory of a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -190,10 +175,7 @@ pub(crate) struct BrowseBackup {
     pub limit: usize,
 }
 
-impl Request for BrowseBackup {
-    const NAME: &'static str = "backup_browse";
-    type Response = BackupDirectory;
-}
+request!(BrowseBackup, "backup_browse", BackupDirectory);
 
 /// Verifies a target.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -204,10 +186,7 @@ pub(crate) struct VerifyBackups {
     pub fraction: f64,
 }
 
-impl Request for VerifyBackups {
-    const NAME: &'static str = "backup_verify";
-    type Response = Verified;
-}
+request!(VerifyBackups, "backup_verify", Verified);
 
 /// Restores a backup into a temporary directory and checks it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -218,10 +197,7 @@ pub(crate) struct DrillBackup {
     pub at: Option<String>,
 }
 
-impl Request for DrillBackup {
-    const NAME: &'static str = "backup_drill";
-    type Response = Restored;
-}
+request!(DrillBackup, "backup_drill", Restored);
 
 /// Removes the backups that no rule keeps.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -232,10 +208,7 @@ pub(crate) struct PruneBackups {
     pub dry_run: bool,
 }
 
-impl Request for PruneBackups {
-    const NAME: &'static str = "backup_prune";
-    type Response = Pruned;
-}
+request!(PruneBackups, "backup_prune", Pruned);
 
 /// Holds, releases or removes one backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -246,10 +219,7 @@ pub(crate) struct ChangeBackup {
     pub change: BackupChange,
 }
 
-impl Request for ChangeBackup {
-    const NAME: &'static str = "backup_change";
-    type Response = ChangedBackup;
-}
+request!(ChangeBackup, "backup_change", ChangedBackup);
 
 /// Restores a backup, or one path of it, at a new path in the volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -265,10 +235,7 @@ pub(crate) struct ImportBackup {
     pub backend: Option<String>,
 }
 
-impl Request for ImportBackup {
-    const NAME: &'static str = "backup_import";
-    type Response = ImportedBackup;
-}
+request!(ImportBackup, "backup_import", ImportedBackup);
 
 /// The state that a backup is put in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

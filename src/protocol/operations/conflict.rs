@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Lists the differences between the two sides.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,14 +18,7 @@ pub(crate) struct CompareConflict {
     pub limit: usize,
 }
 
-impl Request for CompareConflict {
-    const NAME: &'static str = "conflict.compare";
-    type Response = Comparison;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(CompareConflict, "conflict.compare", Comparison, read_only);
 
 /// Builds a volume directory with the other side, for a read-only mount.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -35,14 +28,7 @@ pub(crate) struct CheckoutConflict {
     pub id: Option<String>,
 }
 
-impl Request for CheckoutConflict {
-    const NAME: &'static str = "conflict.checkout";
-    type Response = Checkout;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(CheckoutConflict, "conflict.checkout", Checkout, read_only);
 
 /// Resolves a conflict by discarding the other side.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -52,10 +38,7 @@ pub(crate) struct DiscardConflict {
     pub id: Option<String>,
 }
 
-impl Request for DiscardConflict {
-    const NAME: &'static str = "conflict.discard";
-    type Response = Resolution;
-}
+request!(DiscardConflict, "conflict.discard", Resolution);
 
 /// How a path differs between the two sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

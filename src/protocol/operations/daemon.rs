@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::{Request, StreamRequest};
+use crate::protocol::request::{StreamRequest, request};
 use crate::types::AccessTimes;
 
 /// Serves the API and the dashboard while the client stays connected. The response is a stream.
@@ -16,10 +16,7 @@ pub(crate) struct ServeHttp {
     pub listen: SocketAddr,
 }
 
-impl Request for ServeHttp {
-    const NAME: &'static str = "http";
-    type Response = Option<ServerStopped>;
-}
+request!(ServeHttp, "http", Option<ServerStopped>);
 
 impl StreamRequest for ServeHttp {
     type Item = DashboardUrl;
@@ -42,14 +39,7 @@ pub(crate) struct ServeGateway {
     pub all: bool,
 }
 
-impl Request for ServeGateway {
-    const NAME: &'static str = "gateway";
-    type Response = Option<ServerStopped>;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ServeGateway, "gateway", Option<ServerStopped>, read_only);
 
 impl StreamRequest for ServeGateway {
     type Item = GatewayUrls;
@@ -60,14 +50,7 @@ impl StreamRequest for ServeGateway {
 #[serde(deny_unknown_fields)]
 pub(crate) struct OpenDashboard {}
 
-impl Request for OpenDashboard {
-    const NAME: &'static str = "open";
-    type Response = SignInUrl;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(OpenDashboard, "open", SignInUrl, read_only);
 
 /// Applies the options of a remount by mount(8).
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -79,10 +62,7 @@ pub(crate) struct Remount {
     pub access_times: AccessTimes,
 }
 
-impl Request for Remount {
-    const NAME: &'static str = "remount";
-    type Response = ();
-}
+request!(Remount, "remount", ());
 
 /// Drains the replication queue and unmounts the volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -94,10 +74,7 @@ pub(crate) struct Unmount {
     pub timeout_s: Option<u64>,
 }
 
-impl Request for Unmount {
-    const NAME: &'static str = "umount";
-    type Response = Unmounted;
-}
+request!(Unmount, "umount", Unmounted);
 
 /// Sent once, when the API and the dashboard accept connections.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::pins::{ListedPin, Pin};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::WriteResult;
 
 /// Returns a page of a directory, with each entry's pin.
@@ -41,14 +41,7 @@ pub(crate) enum SortBy {
     Modified,
 }
 
-impl Request for ListFiles {
-    const NAME: &'static str = "list";
-    type Response = FileListing;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListFiles, "list", FileListing, read_only);
 
 /// Creates, renames or deletes a directory entry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -97,14 +90,7 @@ pub(crate) struct GetCid {
     pub path: Vec<u8>,
 }
 
-impl Request for GetCid {
-    const NAME: &'static str = "cid";
-    type Response = PathCid;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetCid, "cid", PathCid, read_only);
 
 /// Waits until a path reaches its policy's durability level.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -114,10 +100,7 @@ pub(crate) struct SyncPath {
     pub path: Vec<u8>,
 }
 
-impl Request for SyncPath {
-    const NAME: &'static str = "sync";
-    type Response = SyncedPath;
-}
+request!(SyncPath, "sync", SyncedPath);
 
 /// The response to [`GetCid`].
 #[derive(Debug, Clone, Serialize, Deserialize)]

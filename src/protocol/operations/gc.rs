@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::failure::{Failure, usage};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::Collected;
 
 /// Reports or deletes unreferenced blocks in the local store and on the backends.
@@ -44,14 +44,7 @@ pub(crate) struct ListTrash {
     pub limit: usize,
 }
 
-impl Request for ListTrash {
-    const NAME: &'static str = "trash_list";
-    type Response = TrashPage;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListTrash, "trash_list", TrashPage, read_only);
 
 /// Restores an unreferenced pin as a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,10 +56,7 @@ pub(crate) struct RestoreTrash {
     pub path: Vec<u8>,
 }
 
-impl Request for RestoreTrash {
-    const NAME: &'static str = "trash_restore";
-    type Response = RestoredFile;
-}
+request!(RestoreTrash, "trash_restore", RestoredFile);
 
 /// Restores the deleted files whose last known path is at or below `path`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -77,10 +67,7 @@ pub(crate) struct RestoreTrashPath {
     pub to: Option<Vec<u8>>,
 }
 
-impl Request for RestoreTrashPath {
-    const NAME: &'static str = "trash_restore_path";
-    type Response = RestoredFiles;
-}
+request!(RestoreTrashPath, "trash_restore_path", RestoredFiles);
 
 /// The response to [`RestoreTrashPath`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]

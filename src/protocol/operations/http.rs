@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use super::pins::What;
 use crate::protocol::handler::Expected;
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Checks that a file or an empty directory could be removed, without removing it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -17,14 +17,7 @@ pub(crate) struct CheckRemoval {
     pub user: Option<String>,
 }
 
-impl Request for CheckRemoval {
-    const NAME: &'static str = "check_removal";
-    type Response = RemovalPreview;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(CheckRemoval, "check_removal", RemovalPreview, read_only);
 
 /// The file or directory that a request would delete.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -52,10 +45,7 @@ pub(crate) struct ReplicateToBackends {
     pub wait: bool,
 }
 
-impl Request for ReplicateToBackends {
-    const NAME: &'static str = "replicate_to_backends";
-    type Response = ReplicatedToBackends;
-}
+request!(ReplicateToBackends, "replicate_to_backends", ReplicatedToBackends);
 
 /// The response to [`ReplicateToBackends`]. It also decodes as a [`super::pins::PinsReplicated`].
 #[derive(Debug, Clone, Serialize, Deserialize)]

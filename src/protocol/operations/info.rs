@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{CopyState, PinState, VerifyMethod};
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 use crate::replication::ReplicationStatus;
 
 /// Returns the details and replicas of a file or directory.
@@ -15,14 +15,7 @@ pub(crate) struct GetInfo {
     pub path: Vec<u8>,
 }
 
-impl Request for GetInfo {
-    const NAME: &'static str = "info";
-    type Response = Info;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetInfo, "info", Info, read_only);
 
 /// Details of a file or directory, as shown by `cairn info`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

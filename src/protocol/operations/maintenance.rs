@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::CheckpointStatus;
 
 /// Writes a checkpoint.
@@ -15,10 +15,7 @@ pub(crate) struct WriteCheckpoint {
     pub now: bool,
 }
 
-impl Request for WriteCheckpoint {
-    const NAME: &'static str = "checkpoint";
-    type Response = CheckpointStatus;
-}
+request!(WriteCheckpoint, "checkpoint", CheckpointStatus);
 
 /// Checks the consistency of the volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -44,14 +41,7 @@ impl Request for Fsck {
 #[serde(deny_unknown_fields)]
 pub(crate) struct FetchAll {}
 
-impl Request for FetchAll {
-    const NAME: &'static str = "fetch";
-    type Response = Fetched;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(FetchAll, "fetch", Fetched, read_only);
 
 /// Downloads the files at or below a path into the local store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -62,14 +52,7 @@ pub(crate) struct WarmCache {
     pub keep: bool,
 }
 
-impl Request for WarmCache {
-    const NAME: &'static str = "cache_warm";
-    type Response = CachedPath;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(WarmCache, "cache_warm", CachedPath, read_only);
 
 /// Stops keeping the files at or below a path, and evicts them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -78,28 +61,14 @@ pub(crate) struct DropFromCache {
     pub path: Vec<u8>,
 }
 
-impl Request for DropFromCache {
-    const NAME: &'static str = "cache_drop";
-    type Response = DroppedPath;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(DropFromCache, "cache_drop", DroppedPath, read_only);
 
 /// Lists the paths that the cache keeps.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListKept {}
 
-impl Request for ListKept {
-    const NAME: &'static str = "cache_list";
-    type Response = KeptInCache;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListKept, "cache_list", KeptInCache, read_only);
 
 /// The response to [`Fsck`]. If problems remain, the request fails instead.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]

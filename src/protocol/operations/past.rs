@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::restore_points::Moment;
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 use crate::types::FileKind;
 
 /// Lists the restore points and the snapshots that cover a path, oldest first.
@@ -15,14 +15,7 @@ pub(crate) struct ListMoments {
     pub path: Vec<u8>,
 }
 
-impl Request for ListMoments {
-    const NAME: &'static str = "list_moments";
-    type Response = Vec<Moment>;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListMoments, "list_moments", Vec<Moment>, read_only);
 
 /// Lists a directory as it was at a moment.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -35,14 +28,7 @@ pub(crate) struct BrowsePast {
     pub limit: u16,
 }
 
-impl Request for BrowsePast {
-    const NAME: &'static str = "browse_past";
-    type Response = PastDirectory;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(BrowsePast, "browse_past", PastDirectory, read_only);
 
 /// Lists the deleted paths that a restore point has, newest first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,14 +41,7 @@ pub(crate) struct ListDeleted {
     pub limit: u16,
 }
 
-impl Request for ListDeleted {
-    const NAME: &'static str = "list_deleted";
-    type Response = DeletedPaths;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListDeleted, "list_deleted", DeletedPaths, read_only);
 
 /// Reports what a restore in place would change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -73,14 +52,7 @@ pub(crate) struct PreviewRestore {
     pub at: Option<String>,
 }
 
-impl Request for PreviewRestore {
-    const NAME: &'static str = "preview_restore";
-    type Response = RestorePreview;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(PreviewRestore, "preview_restore", RestorePreview, read_only);
 
 /// Finds an unused path for a restored copy, as close to `path` as possible.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -89,14 +61,7 @@ pub(crate) struct SuggestDestination {
     pub path: Vec<u8>,
 }
 
-impl Request for SuggestDestination {
-    const NAME: &'static str = "suggest_destination";
-    type Response = Destination;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(SuggestDestination, "suggest_destination", Destination, read_only);
 
 /// The response to [`SuggestDestination`].
 #[derive(Debug, Clone, Serialize, Deserialize)]

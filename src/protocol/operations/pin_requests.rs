@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Lists pin requests.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,10 +16,7 @@ pub(crate) struct ListPinRequests {
     pub filter: RequestFilter,
 }
 
-impl Request for ListPinRequests {
-    const NAME: &'static str = "requests.list";
-    type Response = PinRequests;
-}
+request!(ListPinRequests, "requests.list", PinRequests);
 
 /// Returns one request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,10 +26,7 @@ pub(crate) struct GetPinRequest {
     pub id: String,
 }
 
-impl Request for GetPinRequest {
-    const NAME: &'static str = "requests.get";
-    type Response = PinRequest;
-}
+request!(GetPinRequest, "requests.get", PinRequest);
 
 /// Adds a request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -44,10 +38,7 @@ pub(crate) struct AddPinRequest {
     pub replaces: Option<String>,
 }
 
-impl Request for AddPinRequest {
-    const NAME: &'static str = "requests.add";
-    type Response = PinRequest;
-}
+request!(AddPinRequest, "requests.add", PinRequest);
 
 /// Adds one request per CID, or none if any CID is invalid. A CID that a file in the volume has is
 /// pinned at once, without being fetched.
@@ -58,10 +49,7 @@ pub(crate) struct AddPinRequests {
     pub cids: Vec<String>,
 }
 
-impl Request for AddPinRequests {
-    const NAME: &'static str = "requests.add_all";
-    type Response = PinRequests;
-}
+request!(AddPinRequests, "requests.add_all", PinRequests);
 
 /// Removes a request and the data that it imported.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -71,10 +59,7 @@ pub(crate) struct RemovePinRequest {
     pub id: String,
 }
 
-impl Request for RemovePinRequest {
-    const NAME: &'static str = "requests.remove";
-    type Response = ();
-}
+request!(RemovePinRequest, "requests.remove", ());
 
 /// The data that a client asks to pin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{PinState, VerifyMethod};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::{CopyStatus, ReplicationStatus};
 
 /// Returns a page of pins.
@@ -34,14 +34,7 @@ pub(crate) struct ListPins {
     pub after: Option<String>,
 }
 
-impl Request for ListPins {
-    const NAME: &'static str = "pin.list";
-    type Response = PinListing;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListPins, "pin.list", PinListing, read_only);
 
 /// Counts files by directory, replication state and age of verification.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -51,14 +44,7 @@ pub(crate) struct MapPins {
     pub path: Vec<u8>,
 }
 
-impl Request for MapPins {
-    const NAME: &'static str = "pin.map";
-    type Response = PinMap;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(MapPins, "pin.map", PinMap, read_only);
 
 /// Returns the details of the given pins, or the volume's totals.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,14 +54,7 @@ pub(crate) struct GetPinStatus {
     pub of: Vec<What>,
 }
 
-impl Request for GetPinStatus {
-    const NAME: &'static str = "pin.status";
-    type Response = PinStatus;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetPinStatus, "pin.status", PinStatus, read_only);
 
 /// Verifies replicas by reading them back.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -102,10 +81,7 @@ impl VerifyPins {
     }
 }
 
-impl Request for VerifyPins {
-    const NAME: &'static str = "pin.verify";
-    type Response = PinsVerified;
-}
+request!(VerifyPins, "pin.verify", PinsVerified);
 
 /// Creates missing replicas immediately.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -120,10 +96,7 @@ pub(crate) struct ReplicatePins {
     pub wait: bool,
 }
 
-impl Request for ReplicatePins {
-    const NAME: &'static str = "pin.replicate";
-    type Response = PinsReplicated;
-}
+request!(ReplicatePins, "pin.replicate", PinsReplicated);
 
 /// Reduces files to a single replica by setting their policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use crate::metadata::{CopyRecord, PinState};
 use crate::protocol::failure::{Failure, usage};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::{BackendState, Policy, ReplicationStatus};
 use crate::types::FileKind;
 
@@ -20,14 +20,7 @@ pub(crate) struct ShowPolicy {
     pub name: Option<String>,
 }
 
-impl Request for ShowPolicy {
-    const NAME: &'static str = "policy_show";
-    type Response = ShownPolicy;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ShowPolicy, "policy_show", ShownPolicy, read_only);
 
 /// Creates or changes a named policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -39,24 +32,14 @@ pub(crate) struct DefinePolicy {
     pub text: String,
 }
 
-impl Request for DefinePolicy {
-    const NAME: &'static str = "policy_define";
-    type Response = DefinedPolicy;
-}
+request!(DefinePolicy, "policy_define", DefinedPolicy);
 
 /// Lists the named policies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListPolicies {}
 
-impl Request for ListPolicies {
-    const NAME: &'static str = "policy_list";
-    type Response = Policies;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListPolicies, "policy_list", Policies, read_only);
 
 /// Removes a named policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -66,10 +49,7 @@ pub(crate) struct RemovePolicy {
     pub name: String,
 }
 
-impl Request for RemovePolicy {
-    const NAME: &'static str = "policy_remove";
-    type Response = RemovedPolicy;
-}
+request!(RemovePolicy, "policy_remove", RemovedPolicy);
 
 /// Explains a path's policy: the source of each rule, and the resulting placement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -79,14 +59,7 @@ pub(crate) struct ExplainPolicy {
     pub path: Vec<u8>,
 }
 
-impl Request for ExplainPolicy {
-    const NAME: &'static str = "policy_explain";
-    type Response = PolicyExplanation;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ExplainPolicy, "policy_explain", PolicyExplanation, read_only);
 
 /// Sets the policy of a path or of the volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::pins::{Paused, PinDetails, What, Work};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 
 /// Returns a page of the queue, most at risk first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,14 +16,7 @@ pub(crate) struct ListQueue {
     pub after: Option<String>,
 }
 
-impl Request for ListQueue {
-    const NAME: &'static str = "queue.list";
-    type Response = QueueListing;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListQueue, "queue.list", QueueListing, read_only);
 
 /// Pauses the queue, or the work of one backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -67,10 +60,7 @@ pub(crate) struct RetryQueued {
     pub of: Vec<What>,
 }
 
-impl Request for RetryQueued {
-    const NAME: &'static str = "queue.retry";
-    type Response = PinsRetried;
-}
+request!(RetryQueued, "queue.retry", PinsRetried);
 
 /// Suspends the replication of queued pins for a day.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -80,10 +70,7 @@ pub(crate) struct CancelQueued {
     pub of: Vec<What>,
 }
 
-impl Request for CancelQueued {
-    const NAME: &'static str = "queue.cancel";
-    type Response = PinsCancelled;
-}
+request!(CancelQueued, "queue.cancel", PinsCancelled);
 
 /// The response to [`ListQueue`]. Clients read it as a [`QueuePage`](super::pins::QueuePage).
 #[derive(Debug, Clone, Serialize, Deserialize)]

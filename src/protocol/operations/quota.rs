@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 use crate::types::Ino;
 
 /// Sets a directory's quota.
@@ -18,10 +18,7 @@ pub(crate) struct SetQuota {
     pub inodes: Option<u64>,
 }
 
-impl Request for SetQuota {
-    const NAME: &'static str = "quota_set";
-    type Response = Quota;
-}
+request!(SetQuota, "quota_set", Quota);
 
 /// Returns the quotas that apply to a path.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,14 +28,7 @@ pub(crate) struct ShowQuotas {
     pub path: Vec<u8>,
 }
 
-impl Request for ShowQuotas {
-    const NAME: &'static str = "quota_show";
-    type Response = Quotas;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ShowQuotas, "quota_show", Quotas, read_only);
 
 /// Lists the quotas at and below a path.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,14 +38,7 @@ pub(crate) struct ListQuotas {
     pub path: Vec<u8>,
 }
 
-impl Request for ListQuotas {
-    const NAME: &'static str = "quota_list";
-    type Response = Quotas;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListQuotas, "quota_list", Quotas, read_only);
 
 /// Removes a directory's quota.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -65,10 +48,7 @@ pub(crate) struct RemoveQuota {
     pub path: Vec<u8>,
 }
 
-impl Request for RemoveQuota {
-    const NAME: &'static str = "quota_remove";
-    type Response = RemovedQuota;
-}
+request!(RemoveQuota, "quota_remove", RemovedQuota);
 
 /// A directory's limits and usage.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::protocol::failure::{Failure, usage};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 
 /// The largest [`CompareTrees::limit`].
 pub(crate) const MAX_CHANGES: u32 = 200_000;
@@ -18,14 +18,7 @@ pub(crate) struct ListVersions {
     pub path: Vec<u8>,
 }
 
-impl Request for ListVersions {
-    const NAME: &'static str = "versions";
-    type Response = Versions;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListVersions, "versions", Versions, read_only);
 
 /// Lists the paths that differ between two moments.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -87,14 +80,7 @@ pub(crate) struct LocateVersion {
     pub at: Option<String>,
 }
 
-impl Request for LocateVersion {
-    const NAME: &'static str = "locate_version";
-    type Response = LocatedVersion;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(LocateVersion, "locate_version", LocatedVersion, read_only);
 
 /// The response to [`LocateVersion`].
 #[derive(Debug, Clone, Serialize, Deserialize)]

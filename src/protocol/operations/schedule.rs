@@ -4,21 +4,14 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::archive::backup::schedule::ScheduleSpec;
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Lists the schedules with their state and history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListSchedules {}
 
-impl Request for ListSchedules {
-    const NAME: &'static str = "schedule_list";
-    type Response = Schedules;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListSchedules, "schedule_list", Schedules, read_only);
 
 /// Adds a schedule to `cairn.toml`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,14 +22,7 @@ pub(crate) struct SetSchedule {
     pub replace: bool,
 }
 
-impl Request for SetSchedule {
-    const NAME: &'static str = "schedule_set";
-    type Response = ScheduleStatus;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(SetSchedule, "schedule_set", ScheduleStatus, read_only);
 
 /// Removes a schedule. Its snapshots and backups stay.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,14 +31,7 @@ pub(crate) struct RemoveSchedule {
     pub name: String,
 }
 
-impl Request for RemoveSchedule {
-    const NAME: &'static str = "schedule_remove";
-    type Response = RemovedSchedule;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(RemoveSchedule, "schedule_remove", RemovedSchedule, read_only);
 
 /// Runs a schedule now. A run that fails is recorded, and fails the request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -61,10 +40,7 @@ pub(crate) struct RunSchedule {
     pub name: String,
 }
 
-impl Request for RunSchedule {
-    const NAME: &'static str = "schedule_run";
-    type Response = ScheduleRun;
-}
+request!(RunSchedule, "schedule_run", ScheduleRun);
 
 /// The outcome of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::Policy;
 
 /// Returns the volume's policy and its replication and capacity settings.
@@ -13,14 +13,7 @@ use crate::replication::Policy;
 #[serde(deny_unknown_fields)]
 pub(crate) struct GetSettings {}
 
-impl Request for GetSettings {
-    const NAME: &'static str = "settings";
-    type Response = VolumeSettings;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetSettings, "settings", VolumeSettings, read_only);
 
 /// Changes settings. Runtime settings take effect immediately.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,14 +41,7 @@ pub(crate) struct ConfirmSettings {
     pub discard: bool,
 }
 
-impl Request for ConfirmSettings {
-    const NAME: &'static str = "confirm_settings";
-    type Response = ConfirmedSettings;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ConfirmSettings, "confirm_settings", ConfirmedSettings, read_only);
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ConfirmedSettings {

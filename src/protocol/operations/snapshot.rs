@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Takes a snapshot of a directory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -14,24 +14,14 @@ pub(crate) struct CreateSnapshot {
     pub path: Vec<u8>,
 }
 
-impl Request for CreateSnapshot {
-    const NAME: &'static str = "snapshot.create";
-    type Response = Snapshot;
-}
+request!(CreateSnapshot, "snapshot.create", Snapshot);
 
 /// Lists all snapshots, oldest first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListSnapshots {}
 
-impl Request for ListSnapshots {
-    const NAME: &'static str = "snapshot.list";
-    type Response = Snapshots;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListSnapshots, "snapshot.list", Snapshots, read_only);
 
 /// Describes a snapshot, including the size of the data that only it retains.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -41,14 +31,7 @@ pub(crate) struct ShowSnapshot {
     pub name: String,
 }
 
-impl Request for ShowSnapshot {
-    const NAME: &'static str = "snapshot.show";
-    type Response = SnapshotDetails;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ShowSnapshot, "snapshot.show", SnapshotDetails, read_only);
 
 /// Removes a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -58,10 +41,7 @@ pub(crate) struct RemoveSnapshot {
     pub name: String,
 }
 
-impl Request for RemoveSnapshot {
-    const NAME: &'static str = "snapshot.remove";
-    type Response = RemovedSnapshot;
-}
+request!(RemoveSnapshot, "snapshot.remove", RemovedSnapshot);
 
 /// Copies files from a snapshot into the live tree.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -75,10 +55,7 @@ pub(crate) struct RestoreSnapshot {
     pub to: Vec<u8>,
 }
 
-impl Request for RestoreSnapshot {
-    const NAME: &'static str = "snapshot.restore";
-    type Response = RestoredTree;
-}
+request!(RestoreSnapshot, "snapshot.restore", RestoredTree);
 
 /// Protects a scheduled snapshot or a restore point from removal, or ends that protection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -88,10 +65,7 @@ pub(crate) struct HoldSnapshot {
     pub held: bool,
 }
 
-impl Request for HoldSnapshot {
-    const NAME: &'static str = "snapshot.hold";
-    type Response = Snapshot;
-}
+request!(HoldSnapshot, "snapshot.hold", Snapshot);
 
 /// A snapshot and the size of its tree.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::types::BackendId;
 
 /// Creates missing replicas immediately.
@@ -53,14 +53,7 @@ pub(crate) struct SimulateLoss {
     pub ids: Vec<String>,
 }
 
-impl Request for SimulateLoss {
-    const NAME: &'static str = "simulate_loss";
-    type Response = LossReport;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(SimulateLoss, "simulate_loss", LossReport, read_only);
 
 /// The result of a heal or a trim.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backends::encryption::key_store::KeyEdit;
 use crate::backends::encryption::state::EncryptionState;
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Changes the keyring of the volume's writer.
 #[derive(Clone, Serialize, Deserialize)]
@@ -13,10 +13,7 @@ pub(crate) struct EditKeys {
     pub edit: KeyEdit,
 }
 
-impl Request for EditKeys {
-    const NAME: &'static str = "key_edit";
-    type Response = EditedKeys;
-}
+request!(EditKeys, "key_edit", EditedKeys);
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct EditedKeys {
@@ -29,14 +26,7 @@ pub(crate) struct EditedKeys {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListEncrypted {}
 
-impl Request for ListEncrypted {
-    const NAME: &'static str = "key_states";
-    type Response = Vec<EncryptedBackend>;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListEncrypted, "key_states", Vec<EncryptedBackend>, read_only);
 
 /// Stores the keyring on every encrypted backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,10 +38,7 @@ pub(crate) struct SyncKeys {
     pub change: Option<String>,
 }
 
-impl Request for SyncKeys {
-    const NAME: &'static str = "key_sync";
-    type Response = Vec<EncryptedBackend>;
-}
+request!(SyncKeys, "key_sync", Vec<EncryptedBackend>);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EncryptedBackend {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::replication::BackendState;
 use crate::types::BackendId;
 
@@ -17,10 +17,7 @@ pub(crate) struct AddBackend {
     pub url: String,
 }
 
-impl Request for AddBackend {
-    const NAME: &'static str = "backend_add";
-    type Response = AddedBackend;
-}
+request!(AddBackend, "backend_add", AddedBackend);
 
 /// Changes the settings in a backend's URL.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -53,14 +50,7 @@ pub(crate) struct TestBackend {
     pub make: bool,
 }
 
-impl Request for TestBackend {
-    const NAME: &'static str = "backend_test";
-    type Response = BackendTestReport;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(TestBackend, "backend_test", BackendTestReport, read_only);
 
 /// Removes a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -72,10 +62,7 @@ pub(crate) struct RemoveBackend {
     pub force: bool,
 }
 
-impl Request for RemoveBackend {
-    const NAME: &'static str = "backend_remove";
-    type Response = RemovedBackend;
-}
+request!(RemoveBackend, "backend_remove", RemovedBackend);
 
 /// Makes a backend read-only.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -87,10 +74,7 @@ pub(crate) struct SetReadOnly {
     pub off: bool,
 }
 
-impl Request for SetReadOnly {
-    const NAME: &'static str = "backend_read_only";
-    type Response = ReadOnlyState;
-}
+request!(SetReadOnly, "backend_read_only", ReadOnlyState);
 
 /// Probes a backend immediately, resets its health history, and verifies its replicas.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -102,10 +86,7 @@ pub(crate) struct RecoverBackend {
     pub wait: bool,
 }
 
-impl Request for RecoverBackend {
-    const NAME: &'static str = "backend_recover";
-    type Response = RecoveredBackend;
-}
+request!(RecoverBackend, "backend_recover", RecoveredBackend);
 
 /// Brings a directory backend up to date, and closes it until its disk is plugged in again.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -119,10 +100,7 @@ pub(crate) struct EjectBackend {
     pub undo: bool,
 }
 
-impl Request for EjectBackend {
-    const NAME: &'static str = "backend_eject";
-    type Response = EjectedBackend;
-}
+request!(EjectBackend, "backend_eject", EjectedBackend);
 
 /// A backend that was ejected, or returned to service.
 #[derive(Debug, Clone, Serialize, Deserialize)]

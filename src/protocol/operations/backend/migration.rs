@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use crate::protocol::operations::pins::BackendTotals;
 use crate::protocol::operations::status::report::Move;
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 use crate::types::BackendId;
 
 /// Moves all replicas off a backend.
@@ -20,10 +20,7 @@ pub(crate) struct DrainBackend {
     pub wait: bool,
 }
 
-impl Request for DrainBackend {
-    const NAME: &'static str = "backend_drain";
-    type Response = DrainReport;
-}
+request!(DrainBackend, "backend_drain", DrainReport);
 
 /// Reports what draining a backend would move, and changes nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -33,14 +30,7 @@ pub(crate) struct PreviewDrain {
     pub id: String,
 }
 
-impl Request for PreviewDrain {
-    const NAME: &'static str = "backend_drain_preview";
-    type Response = DrainPreview;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(PreviewDrain, "backend_drain_preview", DrainPreview, read_only);
 
 /// Replaces one backend with another.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -56,10 +46,7 @@ pub(crate) struct ReplaceBackend {
     pub stop: bool,
 }
 
-impl Request for ReplaceBackend {
-    const NAME: &'static str = "backend_replace";
-    type Response = MigrationReport;
-}
+request!(ReplaceBackend, "backend_replace", MigrationReport);
 
 /// Moves replicas from fuller backends to emptier ones.
 #[derive(Debug, Clone, Serialize, Deserialize)]

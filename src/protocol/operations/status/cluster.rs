@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::report::VolumeState;
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// What a node may do in its cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -116,14 +116,7 @@ pub(crate) struct ClusterStatus {
 #[serde(deny_unknown_fields)]
 pub(crate) struct GetCluster {}
 
-impl Request for GetCluster {
-    const NAME: &'static str = "cluster_status";
-    type Response = Option<ClusterStatus>;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetCluster, "cluster_status", Option<ClusterStatus>, read_only);
 
 /// Makes a node the leader, after the current one has uploaded all of its changes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -135,14 +128,7 @@ pub(crate) struct PromoteNode {
     pub force: bool,
 }
 
-impl Request for PromoteNode {
-    const NAME: &'static str = "cluster_promote";
-    type Response = Promoted;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(PromoteNode, "cluster_promote", Promoted, read_only);
 
 /// The result of a promotion.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -161,14 +147,7 @@ pub(crate) struct LeaveCluster {
     pub node: Option<String>,
 }
 
-impl Request for LeaveCluster {
-    const NAME: &'static str = "cluster_leave";
-    type Response = Left;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(LeaveCluster, "cluster_leave", Left, read_only);
 
 /// The result of removing a node.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -184,11 +163,4 @@ pub(crate) struct Left {
 #[serde(deny_unknown_fields)]
 pub(crate) struct AwaitLatest {}
 
-impl Request for AwaitLatest {
-    const NAME: &'static str = "await_latest";
-    type Response = ();
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(AwaitLatest, "await_latest", (), read_only);

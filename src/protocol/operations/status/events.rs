@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use crate::metadata::{EventKind, EventQuery, Severity};
 use crate::protocol::failure::{Failure, failed, usage};
-use crate::protocol::request::{Request, StreamRequest};
+use crate::protocol::request::{Request, StreamRequest, request};
 use crate::replication::{AlarmKind, MASS_CHANGE};
 use crate::types::input::word::closest;
 use crate::types::printable;
@@ -85,14 +85,7 @@ impl EventsResponse {
 #[serde(deny_unknown_fields)]
 pub(crate) struct TestHooks {}
 
-impl Request for TestHooks {
-    const NAME: &'static str = "hooks_test";
-    type Response = HookTests;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(TestHooks, "hooks_test", HookTests, read_only);
 
 /// A page of events, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use crate::metadata::Metric;
 use crate::protocol::failure::{Failure, usage};
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, request};
 
 /// Returns the volume's metrics over time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -44,14 +44,7 @@ impl Request for GetHistory {
 #[serde(deny_unknown_fields)]
 pub(crate) struct GetStats {}
 
-impl Request for GetStats {
-    const NAME: &'static str = "stats";
-    type Response = MetricsText;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetStats, "stats", MetricsText, read_only);
 
 /// The volume's metrics over a time range.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::volume::{Location, VolumeStatus};
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 use crate::replication::BackendState;
 
 /// Returns the volume's status.
@@ -15,28 +15,14 @@ use crate::replication::BackendState;
 #[serde(deny_unknown_fields)]
 pub(crate) struct GetStatus {}
 
-impl Request for GetStatus {
-    const NAME: &'static str = "status";
-    type Response = VolumeStatus;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(GetStatus, "status", VolumeStatus, read_only);
 
 /// Lists backends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListBackends {}
 
-impl Request for ListBackends {
-    const NAME: &'static str = "backend_list";
-    type Response = Vec<Location>;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(ListBackends, "backend_list", Vec<Location>, read_only);
 
 /// The overall safety of the volume's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::operations::files::Found;
-use crate::protocol::request::Request;
+use crate::protocol::request::request;
 
 /// Runs an SQL query on the metadata tables.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -17,11 +17,4 @@ pub(crate) struct RunQuery {
     pub seconds: u32,
 }
 
-impl Request for RunQuery {
-    const NAME: &'static str = "query";
-    type Response = Found;
-
-    fn is_read_only(&self) -> bool {
-        true
-    }
-}
+request!(RunQuery, "query", Found, read_only);
