@@ -1,66 +1,36 @@
 //! [`BackendError`] and the kinds of failure that callers distinguish.
 
-/// Classification of a failure. Retries and health tracking depend on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ErrorKind {
-    /// No such block or name. Permanent.
-    NotFound,
-    /// The credentials or permissions were rejected. Permanent.
-    Denied,
-    /// The backend is read-only. Permanent.
-    ReadOnly,
-    /// The backend is full. Temporary, since space may be freed, but not retried immediately.
-    Full,
-    /// The backend is unreachable: unmounted, unplugged or refusing connections. Temporary.
-    Unavailable,
-    /// No response within the deadline. Temporary; the operation may have taken effect.
-    Timeout,
-    /// The backend is rate-limiting requests. Temporary.
-    Throttled,
-    /// The data received is truncated or wrong. Temporary for the transfer, and a reason to verify
-    /// the replica.
-    Corrupt,
-    /// The request is invalid, because of a bug or a bad setting. Permanent.
-    Invalid,
-    /// The backend does not support the operation. Permanent.
-    Unsupported,
-    /// Any other backend failure. Temporary.
-    Other,
-}
+use crate::types::macros::named_enum;
 
-impl ErrorKind {
-    /// Every error kind.
-    pub const ALL: [Self; 11] = [
-        Self::NotFound,
-        Self::Denied,
-        Self::ReadOnly,
-        Self::Full,
-        Self::Unavailable,
-        Self::Timeout,
-        Self::Throttled,
-        Self::Corrupt,
-        Self::Invalid,
-        Self::Unsupported,
-        Self::Other,
-    ];
-
-    /// Returns the label used in metrics and JSON.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NotFound => "not_found",
-            Self::Denied => "denied",
-            Self::ReadOnly => "read_only",
-            Self::Full => "full",
-            Self::Unavailable => "unavailable",
-            Self::Timeout => "timeout",
-            Self::Throttled => "throttled",
-            Self::Corrupt => "corrupt",
-            Self::Invalid => "invalid",
-            Self::Unsupported => "unsupported",
-            Self::Other => "other",
-        }
+named_enum! {
+    /// Classification of a failure. Retries and health tracking depend on it.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum ErrorKind {
+        /// No such block or name. Permanent.
+        NotFound = "not_found",
+        /// The credentials or permissions were rejected. Permanent.
+        Denied = "denied",
+        /// The backend is read-only. Permanent.
+        ReadOnly = "read_only",
+        /// The backend is full. Temporary, since space may be freed, but not retried immediately.
+        Full = "full",
+        /// The backend is unreachable: unmounted, unplugged or refusing connections. Temporary.
+        Unavailable = "unavailable",
+        /// No response within the deadline. Temporary; the operation may have taken effect.
+        Timeout = "timeout",
+        /// The backend is rate-limiting requests. Temporary.
+        Throttled = "throttled",
+        /// The data received is truncated or wrong. Temporary for the transfer, and a reason to
+        /// verify the replica.
+        Corrupt = "corrupt",
+        /// The request is invalid, because of a bug or a bad setting. Permanent.
+        Invalid = "invalid",
+        /// The backend does not support the operation. Permanent.
+        Unsupported = "unsupported",
+        /// Any other backend failure. Temporary.
+        Other = "other",
     }
+    pub const ALL: [Self; 11];
 }
 
 /// An error from a backend operation.

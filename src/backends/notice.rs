@@ -8,22 +8,26 @@ use std::fmt;
 
 use parking_lot::Mutex;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Topic {
-    Versioned,
-    Unconditional,
-    WalletKey,
-    Archived,
-    LockRenewal,
-    PastVersions,
-    Funds,
-    Proofs,
-    SigningKey,
-    Unflushed,
-    UncheckedUploads,
-    UnreadableNames,
-    Collection,
-    Trimming,
+use crate::types::macros::named_enum;
+
+named_enum! {
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Topic {
+        Versioned = "versioned",
+        Unconditional = "unconditional",
+        WalletKey = "wallet_key",
+        Archived = "archived",
+        LockRenewal = "lock_renewal",
+        PastVersions = "past_versions",
+        Funds = "funds",
+        Proofs = "proofs",
+        SigningKey = "signing_key",
+        Unflushed = "unflushed",
+        UncheckedUploads = "unchecked_uploads",
+        UnreadableNames = "unreadable_names",
+        Collection = "gc",
+        Trimming = "trim",
+    }
 }
 
 impl Topic {
@@ -38,26 +42,6 @@ impl Topic {
         Self::Collection,
         Self::Trimming,
     ];
-
-    /// Returns the name that ends the subject of an alarm.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Versioned => "versioned",
-            Self::Unconditional => "unconditional",
-            Self::WalletKey => "wallet_key",
-            Self::Archived => "archived",
-            Self::LockRenewal => "lock_renewal",
-            Self::PastVersions => "past_versions",
-            Self::Funds => "funds",
-            Self::Proofs => "proofs",
-            Self::SigningKey => "signing_key",
-            Self::Unflushed => "unflushed",
-            Self::UncheckedUploads => "unchecked_uploads",
-            Self::UnreadableNames => "unreadable_names",
-            Self::Collection => "gc",
-            Self::Trimming => "trim",
-        }
-    }
 
     pub fn advice(self) -> &'static str {
         match self {

@@ -1,75 +1,43 @@
 //! [`Operation`], which identifies a backend call in wrappers and metrics.
 
-/// A method of [`super::Backend`] that performs I/O. Used as a metrics label and as the target of
-/// fault injection in tests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Operation {
-    /// `put`
-    Put,
-    /// `put_many`
-    PutMany,
-    /// `get`
-    Get,
-    /// `presence`
-    Presence,
-    /// `delete`
-    Delete,
-    /// `delete_many`
-    DeleteMany,
-    /// `list`
-    List,
-    /// `put_name`
-    PutName,
-    /// `names`
-    Names,
-    /// `delete_name`
-    DeleteName,
-    /// `usage`
-    Usage,
-    /// `probe`
-    Probe,
-    /// `compact`
-    Compact,
+use crate::types::macros::named_enum;
+
+named_enum! {
+    /// A method of [`super::Backend`] that performs I/O. Used as a metrics label and as the target
+    /// of fault injection in tests.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Operation {
+        /// `put`
+        Put = "put",
+        /// `put_many`
+        PutMany = "put_many",
+        /// `get`
+        Get = "get",
+        /// `presence`
+        Presence = "presence",
+        /// `delete`
+        Delete = "delete",
+        /// `delete_many`
+        DeleteMany = "delete_many",
+        /// `list`
+        List = "list",
+        /// `put_name`
+        PutName = "put_name",
+        /// `names`
+        Names = "names",
+        /// `delete_name`
+        DeleteName = "delete_name",
+        /// `usage`
+        Usage = "usage",
+        /// `probe`
+        Probe = "probe",
+        /// `compact`
+        Compact = "compact",
+    }
+    pub const ALL: [Self; 13];
 }
 
 impl Operation {
-    /// Every operation.
-    pub const ALL: [Self; 13] = [
-        Self::Put,
-        Self::PutMany,
-        Self::Get,
-        Self::Presence,
-        Self::Delete,
-        Self::DeleteMany,
-        Self::List,
-        Self::PutName,
-        Self::Names,
-        Self::DeleteName,
-        Self::Usage,
-        Self::Probe,
-        Self::Compact,
-    ];
-
-    /// Returns the method name.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::PutMany => "put_many",
-            Self::Get => "get",
-            Self::Presence => "presence",
-            Self::Delete => "delete",
-            Self::DeleteMany => "delete_many",
-            Self::List => "list",
-            Self::PutName => "put_name",
-            Self::Names => "names",
-            Self::DeleteName => "delete_name",
-            Self::Usage => "usage",
-            Self::Probe => "probe",
-            Self::Compact => "compact",
-        }
-    }
-
     /// Returns whether the operation modifies the backend.
     #[must_use]
     pub fn writes(self) -> bool {

@@ -5,19 +5,22 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::types::ByteSize;
+use crate::types::macros::named_enum;
 
 /// Minimum cache size in bytes. Packs and in-progress writes would fill a smaller cache.
 pub const LEAST_CACHE: u64 = 16 << 20;
 
-/// The role of the local store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LocalRole {
-    /// Stores the first replica of all data.
-    #[default]
-    Replica,
-    /// Caches data from the backends, and does not count as a replica.
-    Cache,
+named_enum! {
+    /// The role of the local store.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum LocalRole {
+        /// Stores the first replica of all data.
+        #[default]
+        Replica = "replica",
+        /// Caches data from the backends, and does not count as a replica.
+        Cache = "cache",
+    }
 }
 
 impl FromStr for LocalRole {
@@ -28,17 +31,6 @@ impl FromStr for LocalRole {
             "replica" => Ok(Self::Replica),
             "cache" => Ok(Self::Cache),
             _ => Err(format!("`{text}` is not a role: use replica or cache")),
-        }
-    }
-}
-
-impl LocalRole {
-    /// Returns the name used in text and JSON.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Replica => "replica",
-            Self::Cache => "cache",
         }
     }
 }

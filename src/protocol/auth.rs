@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::request::request;
+use crate::types::macros::named_enum;
 
 /// Creates a token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -84,31 +85,19 @@ pub(crate) struct RevokedToken {
     pub name: String,
 }
 
-/// A caller's permission level. Each role includes the permissions of the roles before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    /// May read everything except file data, and change nothing.
-    Viewer,
-    /// May also heal, verify, pause and retry replication, and read files.
-    Operator,
-    /// May also change backends, policies and settings, and write and delete files.
-    Admin,
-}
-
-impl Role {
-    /// All roles, least privileged first.
-    pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
-
-    /// Returns the role's name as users write it.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
+named_enum! {
+    /// A caller's permission level. Each role includes the permissions of the roles before it.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Role {
+        /// May read everything except file data, and change nothing.
+        Viewer = "viewer",
+        /// May also heal, verify, pause and retry replication, and read files.
+        Operator = "operator",
+        /// May also change backends, policies and settings, and write and delete files.
+        Admin = "admin",
     }
+    pub const ALL: [Self; 3];
 }
 
 impl std::str::FromStr for Role {

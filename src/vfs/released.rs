@@ -21,7 +21,7 @@ use crate::metadata::{
 };
 use crate::replication::Policy;
 use crate::runtime::{Held, Step};
-use crate::types::forward::forward;
+use crate::types::macros::forward;
 use crate::types::{AccessTimes, Acl, FileKind, Ino, Name};
 
 forward! {

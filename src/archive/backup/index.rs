@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::{Compression, age_header};
 use super::error::{BackupError, catch_damage};
 use super::repository::{Repository, is_object, stem};
+use crate::types::macros::named_enum;
 use crate::types::{Cid, cid};
 
 pub(super) const PARTS: &str = "parts";
@@ -30,23 +31,19 @@ const SCHEMA: &str = "
     CREATE TABLE blocks (cid BLOB, part INTEGER, len INTEGER, PRIMARY KEY (cid, part)) WITHOUT ROWID;
     CREATE TABLE seen (cid BLOB PRIMARY KEY) WITHOUT ROWID;";
 
-/// The blocks that a part holds. They are kept apart so that a tree can be read without file data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PartKind {
-    /// Directories, listings and the interior nodes of files.
-    Tree,
-    /// The leaves of files.
-    Data,
+named_enum! {
+    /// The blocks that a part holds. They are kept apart so that a tree can be read without file
+    /// data.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub(super) enum PartKind {
+        /// Directories, listings and the interior nodes of files.
+        Tree = "tree",
+        /// The leaves of files.
+        Data = "data",
+    }
 }
 
 impl PartKind {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Tree => "tree",
-            Self::Data => "data",
-        }
-    }
-
     fn of_name(name: &str) -> Option<Self> {
         let mut all = [Self::Tree, Self::Data].into_iter();
         all.find(|kind| stem(name).ends_with(kind.as_str()))

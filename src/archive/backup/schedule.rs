@@ -15,39 +15,32 @@ use super::retention::{Retention, parse_within};
 use super::store::Location;
 use crate::metadata::AUTOMATIC;
 use crate::types::input::duration::parse_duration;
+use crate::types::macros::named_enum;
 use crate::types::{Timestamp, printable};
 
 const DAY_S: u64 = 86_400;
 const MAX_NAME_BYTES: usize = 64;
 const MAX_INTERVAL_S: u64 = 3660 * DAY_S;
 
-/// The work of a schedule.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum ScheduleTask {
-    /// Keep the state of the whole volume, inside the volume.
-    #[default]
-    Snapshot,
-    /// Back up a directory to a target.
-    Backup,
-    /// Read the archives of a target.
-    Verify,
-    /// Restore the newest backup of each directory into a temporary directory.
-    Drill,
+named_enum! {
+    /// The work of a schedule.
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub(crate) enum ScheduleTask {
+        /// Keep the state of the whole volume, inside the volume.
+        #[default]
+        Snapshot = "snapshot",
+        /// Back up a directory to a target.
+        Backup = "backup",
+        /// Read the archives of a target.
+        Verify = "verify",
+        /// Restore the newest backup of each directory into a temporary directory.
+        Drill = "drill",
+    }
+    pub const ALL: [Self; 4];
 }
 
 impl ScheduleTask {
-    pub const ALL: [Self; 4] = [Self::Snapshot, Self::Backup, Self::Verify, Self::Drill];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Snapshot => "snapshot",
-            Self::Backup => "backup",
-            Self::Verify => "verify",
-            Self::Drill => "drill",
-        }
-    }
-
     pub fn parse(text: &str) -> Result<Self, String> {
         let found =
             Self::ALL.into_iter().find(|task| text.trim().eq_ignore_ascii_case(task.as_str()));

@@ -8,29 +8,21 @@ use super::age_keys::failure;
 use super::key_store::KeyStore;
 use crate::backends::error::BackendError;
 use crate::backends::kinds::dir::removable::{disk_id, pinned_disk};
+use crate::types::macros::named_enum;
 use crate::types::{cid, hex};
 
-/// How far a backend is encrypted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum EncryptionState {
-    Encrypted,
-    /// It may still hold plaintext.
-    Converting,
-    /// It may still hold data that an older key opens.
-    Rotating,
-    /// This machine has no keyring.
-    Locked,
-}
-
-impl EncryptionState {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Encrypted => "encrypted",
-            Self::Converting => "converting",
-            Self::Rotating => "rotating",
-            Self::Locked => "locked",
-        }
+named_enum! {
+    /// How far a backend is encrypted.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub(crate) enum EncryptionState {
+        Encrypted = "encrypted",
+        /// It may still hold plaintext.
+        Converting = "converting",
+        /// It may still hold data that an older key opens.
+        Rotating = "rotating",
+        /// This machine has no keyring.
+        Locked = "locked",
     }
 }
 

@@ -10,6 +10,7 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{BackendRecord, ContentRecord, damaged, decode, encode};
+use crate::types::macros::component;
 use crate::types::{BackendId, Timestamp};
 
 fn key(id: &BackendId) -> Vec<u8> {
@@ -50,16 +51,14 @@ impl Tx<'_> {
     }
 }
 
-/// The rows of backends, and of the migrations between them.
-pub(crate) struct BackendRows {
-    pub(super) db: Arc<Database>,
+component! {
+    /// The rows of backends, and of the migrations between them.
+    pub(crate) struct BackendRows(db: &Arc<Database>) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl BackendRows {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>, MetadataError> {
         let mut rows = Vec::new();
         let start = [keys::BACKEND];

@@ -16,6 +16,7 @@ use crate::metadata::records::{
     ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, Stored, damaged,
     decode, encode,
 };
+use crate::types::macros::component;
 use crate::types::{BackendId, Cid, Ino, Timestamp, cid};
 
 /// Maximum number of rows per transaction in a bulk update.
@@ -317,29 +318,22 @@ impl Tx<'_> {
     }
 }
 
-/// The content records, their indexes and the replication queue.
-pub(crate) struct Catalog {
-    pub(super) db: Arc<Database>,
-    inodes: Arc<InodeEditor>,
-    pub(super) notes: Arc<Notes>,
-    pub(super) backends: Arc<BackendRows>,
-}
-
-impl Catalog {
-    pub fn new(
+component! {
+    /// The content records, their indexes and the replication queue.
+    pub(crate) struct Catalog(
         db: &Arc<Database>,
         inodes: &Arc<InodeEditor>,
         notes: &Arc<Notes>,
         backends: &Arc<BackendRows>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            db: Arc::clone(db),
-            inodes: Arc::clone(inodes),
-            notes: Arc::clone(notes),
-            backends: Arc::clone(backends),
-        })
+    ) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        inodes: Arc<InodeEditor> = Arc::clone(inodes),
+        pub(super) notes: Arc<Notes> = Arc::clone(notes),
+        pub(super) backends: Arc<BackendRows> = Arc::clone(backends),
     }
+}
 
+impl Catalog {
     /// Commits new content for files, several hundred per transaction.
     ///
     /// Returns one flag per commit. The flag is false if the inode's version has changed, the inode

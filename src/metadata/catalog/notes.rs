@@ -11,6 +11,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::types::BackendId;
+use crate::types::macros::component;
 
 /// The key of a note.
 #[derive(Debug, Clone, Copy)]
@@ -81,16 +82,14 @@ pub(crate) struct NoteRecord {
 
 impl Stored for NoteRecord {}
 
-/// The rows that hold the state of higher layers.
-pub(crate) struct Notes {
-    db: Arc<Database>,
+component! {
+    /// The rows that hold the state of higher layers.
+    pub(crate) struct Notes(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl Notes {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     /// Reads a note; `None` if it was never written.
     pub fn read<T: DeserializeOwned>(&self, note: &Note<'_>) -> Result<Option<T>, MetadataError> {
         let key = note.key();

@@ -8,6 +8,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
 use crate::types::Ino;
+use crate::types::macros::component;
 
 fn key(number: u32) -> Vec<u8> {
     [&[keys::POLICY], number.to_be_bytes().as_slice()].concat()
@@ -23,16 +24,14 @@ impl Tx<'_> {
     }
 }
 
-/// The numbered policies, the rules on inodes, and the requests for walks.
-pub(crate) struct PolicyRows {
-    db: Arc<Database>,
+component! {
+    /// The numbered policies, the rules on inodes, and the requests for walks.
+    pub(crate) struct PolicyRows(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl PolicyRows {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
         let mut rows = Vec::new();
         self.db.engine.snapshot()?.scan(&[table], &[table + 1], &mut |key, value| {

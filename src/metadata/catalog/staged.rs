@@ -9,6 +9,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{StagedRecord, damaged, decode, encode};
 use crate::types::Ino;
+use crate::types::macros::component;
 
 fn leaf_key(ino: Ino, leaf: u64) -> Vec<u8> {
     keys::under(keys::STAGED, ino, &leaf.to_be_bytes())
@@ -28,16 +29,14 @@ impl Tx<'_> {
     }
 }
 
-/// The rows of data that is synced but not committed.
-pub(crate) struct StagedRows {
-    db: Arc<Database>,
+component! {
+    /// The rows of data that is synced but not committed.
+    pub(crate) struct StagedRows(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl StagedRows {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     /// Records the staged bytes that are durable in the staging file. Replaces the previous record,
     /// writing only the bitmaps that changed.
     pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {

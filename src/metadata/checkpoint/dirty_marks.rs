@@ -17,6 +17,7 @@ use crate::metadata::journal::tracker::JournalCover;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::metadata::restore_points::records::OWNER;
+use crate::types::macros::component;
 use crate::types::{Cid, Ino, Name};
 
 /// Maximum number of marks held in memory or deleted per transaction.
@@ -128,16 +129,14 @@ fn visit_marked(
     Ok(())
 }
 
-/// Supplies the rows of checkpoints.
-pub(crate) struct DirtyMarks {
-    db: Arc<Database>,
+component! {
+    /// Supplies the rows of checkpoints.
+    pub(crate) struct DirtyMarks(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl DirtyMarks {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
     /// visited once, with its replicas. Events and restore points are not visited.
     pub fn each_row(

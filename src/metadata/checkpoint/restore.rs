@@ -17,6 +17,7 @@ use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::restore_points::manage::RestorePoints;
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino};
 
 /// Directory entries processed per transaction when counting links.
@@ -25,32 +26,24 @@ const PAGE: usize = 1024;
 /// created after the checkpoint, leave no row.
 const RECOVERY_INO_GAP: u64 = 1 << 32;
 
-/// Loads checkpoints and journal records.
-pub(crate) struct Loader {
-    pub(super) db: Arc<Database>,
-    pub(super) notes: Arc<Notes>,
-    pub(super) chains: Arc<Chains>,
-    pub(super) quota: Arc<QuotaManager>,
-    pub(super) points: Arc<RestorePoints>,
-}
-
-impl Loader {
-    pub fn new(
+component! {
+    /// Loads checkpoints and journal records.
+    pub(crate) struct Loader(
         db: &Arc<Database>,
         notes: &Arc<Notes>,
         chains: &Arc<Chains>,
         quota: &Arc<QuotaManager>,
         points: &Arc<RestorePoints>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            db: Arc::clone(db),
-            notes: Arc::clone(notes),
-            chains: Arc::clone(chains),
-            quota: Arc::clone(quota),
-            points: Arc::clone(points),
-        })
+    ) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        pub(super) notes: Arc<Notes> = Arc::clone(notes),
+        pub(super) chains: Arc<Chains> = Arc::clone(chains),
+        pub(super) quota: Arc<QuotaManager> = Arc::clone(quota),
+        pub(super) points: Arc<RestorePoints> = Arc::clone(points),
     }
+}
 
+impl Loader {
     /// Loads a recovered checkpoint into an empty tree and rebuilds the derived rows (directory
     /// order, parents, orphans, counters, next inode number).
     ///

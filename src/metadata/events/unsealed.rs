@@ -10,6 +10,7 @@ use crate::metadata::engine::traits::{Commit, Engine, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
+use crate::types::macros::component;
 
 /// Maximum number of unsealed events. If sealing keeps failing, the oldest are dropped, which is
 /// acceptable for an audit trail.
@@ -73,16 +74,14 @@ pub(crate) fn between(
     outcome
 }
 
-/// The events that are not sealed into a file yet.
-pub(crate) struct EventRows {
-    db: Arc<Database>,
+component! {
+    /// The events that are not sealed into a file yet.
+    pub(crate) struct EventRows(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl EventRows {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     pub fn append_event(&self, event: &EventRecord) -> Result<(), MetadataError> {
         self.append_events(std::slice::from_ref(event)).map(drop)
     }

@@ -1,31 +1,21 @@
 //! The metrics that the history records, and their units.
 
-/// The unit of a metric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unit {
-    /// A number of items.
-    Count,
-    /// A size in bytes.
-    Bytes,
-    /// A duration in milliseconds.
-    Milliseconds,
-    /// Calls per minute.
-    PerMinute,
-    /// Cost per month, in the currency of the backends' prices.
-    PerMonth,
-}
+use crate::types::macros::named_enum;
 
-impl Unit {
-    /// Returns the name used in JSON.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Count => "count",
-            Self::Bytes => "bytes",
-            Self::Milliseconds => "ms",
-            Self::PerMinute => "per_minute",
-            Self::PerMonth => "per_month",
-        }
+named_enum! {
+    /// The unit of a metric.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum Unit {
+        /// A number of items.
+        Count = "count",
+        /// A size in bytes.
+        Bytes = "bytes",
+        /// A duration in milliseconds.
+        Milliseconds = "ms",
+        /// Calls per minute.
+        PerMinute = "per_minute",
+        /// Cost per month, in the currency of the backends' prices.
+        PerMonth = "per_month",
     }
 }
 

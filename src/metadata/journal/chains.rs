@@ -12,6 +12,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, StagedRecord, damaged, encode};
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp, cid};
 
 impl Tx<'_> {
@@ -64,29 +65,22 @@ impl Tx<'_> {
     }
 }
 
-/// The files' chains of patches, and the changes that the next journal record takes.
-pub(crate) struct Chains {
-    pub(super) db: Arc<Database>,
-    tree: Arc<Tree>,
-    pub(super) notes: Arc<Notes>,
-    staging: Arc<StagedRows>,
-}
-
-impl Chains {
-    pub fn new(
+component! {
+    /// The files' chains of patches, and the changes that the next journal record takes.
+    pub(crate) struct Chains(
         db: &Arc<Database>,
         tree: &Arc<Tree>,
         notes: &Arc<Notes>,
         staging: &Arc<StagedRows>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            db: Arc::clone(db),
-            tree: Arc::clone(tree),
-            notes: Arc::clone(notes),
-            staging: Arc::clone(staging),
-        })
+    ) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        tree: Arc<Tree> = Arc::clone(tree),
+        pub(super) notes: Arc<Notes> = Arc::clone(notes),
+        staging: Arc<StagedRows> = Arc::clone(staging),
     }
+}
 
+impl Chains {
     pub fn open_journal(&self) -> Result<(), MetadataError> {
         let mut rows = Vec::new();
         self.db.engine.snapshot()?.scan(CHAINS, &keys::end_of(CHAINS), &mut |key, value| {

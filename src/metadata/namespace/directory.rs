@@ -15,6 +15,7 @@ use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode};
 use crate::metadata::restore_points::browse::Views;
 use crate::metadata::restore_points::browsing::RESTORE_POINTS_FOLDER;
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, Name};
 
 /// Directory entries read per page.
@@ -69,17 +70,15 @@ pub(super) fn page(
     outcome.map(|()| page)
 }
 
-/// Reads the current inodes, entries and extended attributes. It changes nothing.
-pub(crate) struct Tree {
-    db: Arc<Database>,
-    views: Arc<Views>,
+component! {
+    /// Reads the current inodes, entries and extended attributes. It changes nothing.
+    pub(crate) struct Tree(db: &Arc<Database>, views: &Arc<Views>) {
+        db: Arc<Database> = Arc::clone(db),
+        views: Arc<Views> = Arc::clone(views),
+    }
 }
 
 impl Tree {
-    pub fn new(db: &Arc<Database>, views: &Arc<Views>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db), views: Arc::clone(views) })
-    }
-
     /// Returns up to `limit` entries whose cookies are greater than `after`, in cookie order.
     ///
     /// An entry that exists throughout a listing is returned exactly once, regardless of other

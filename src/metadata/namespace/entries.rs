@@ -8,6 +8,7 @@ use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// The initial attributes of a new inode.
@@ -211,16 +212,14 @@ pub(super) fn unlink_inode(
     Ok(Removed { ino, inode })
 }
 
-/// Creates, moves and removes directory entries.
-pub(crate) struct Entries {
-    pub(super) db: Arc<Database>,
+component! {
+    /// Creates, moves and removes directory entries.
+    pub(crate) struct Entries(db: &Arc<Database>) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl Entries {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     pub fn create(
         &self,
         parent: Ino,

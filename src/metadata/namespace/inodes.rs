@@ -6,6 +6,7 @@ use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, encode};
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// Attributes to change. A `None` field is left unchanged.
@@ -27,16 +28,14 @@ pub struct SetAttributes {
     pub btime: Option<Timestamp>,
 }
 
-/// Changes the records and extended attributes of existing inodes.
-pub(crate) struct InodeEditor {
-    pub(super) db: Arc<Database>,
+component! {
+    /// Changes the records and extended attributes of existing inodes.
+    pub(crate) struct InodeEditor(db: &Arc<Database>) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl InodeEditor {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db) })
-    }
-
     pub fn set_attributes(
         &self,
         ino: Ino,

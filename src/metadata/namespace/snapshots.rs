@@ -26,6 +26,7 @@ use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::restore_points::browse::Views;
 use crate::metadata::restore_points::manage::RestorePoints;
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// The extended attribute on a snapshot's root that holds its [`SnapshotNote`].
@@ -99,31 +100,23 @@ fn rename(
     Ok(())
 }
 
-/// Copies trees into snapshots and out of them.
-pub(crate) struct SnapshotTrees {
-    changing: Mutex<()>,
-    pub(super) db: Arc<Database>,
-    views: Arc<Views>,
-    pub(super) tree: Arc<Tree>,
-    pub(super) points: Arc<RestorePoints>,
-}
-
-impl SnapshotTrees {
-    pub fn new(
+component! {
+    /// Copies trees into snapshots and out of them.
+    pub(crate) struct SnapshotTrees(
         db: &Arc<Database>,
         views: &Arc<Views>,
         tree: &Arc<Tree>,
         points: &Arc<RestorePoints>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            changing: Mutex::default(),
-            db: Arc::clone(db),
-            views: Arc::clone(views),
-            tree: Arc::clone(tree),
-            points: Arc::clone(points),
-        })
+    ) {
+        changing: Mutex<()> = Mutex::default(),
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        views: Arc<Views> = Arc::clone(views),
+        pub(super) tree: Arc<Tree> = Arc::clone(tree),
+        pub(super) points: Arc<RestorePoints> = Arc::clone(points),
     }
+}
 
+impl SnapshotTrees {
     /// Excludes the creation and removal of snapshots.
     pub fn lock(&self) -> MutexGuard<'_, ()> {
         self.changing.lock()

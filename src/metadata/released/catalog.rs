@@ -17,7 +17,7 @@ use crate::metadata::open::Namespace;
 use crate::metadata::records::{
     BackendRecord, ContentRecord, CopyRecord, InodeRecord, MoveRecord, QueueRecord, StagedRecord,
 };
-use crate::types::forward::forward;
+use crate::types::macros::forward;
 use crate::types::{BackendId, Cid, Ino};
 
 forward! {

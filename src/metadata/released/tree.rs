@@ -13,7 +13,7 @@ use crate::metadata::namespace::snapshots::SnapshotNote;
 use crate::metadata::namespace::tree_copy::{CopyProgress, TreeCounts};
 use crate::metadata::open::Namespace;
 use crate::metadata::records::{DentryRecord, InodeRecord};
-use crate::types::forward::forward;
+use crate::types::macros::forward;
 use crate::types::{Acl, Cid, Ino, Name, Timestamp};
 
 forward! {

@@ -22,6 +22,7 @@ use crate::metadata::namespace::entries::{NewNode, new_inode};
 use crate::metadata::namespace::limits::FIRST_COOKIE;
 use crate::metadata::namespace::view::TreeView;
 use crate::metadata::records::{DentryRecord, InodeRecord, decode, encode};
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name};
 
 /// An engine snapshot that also has the rows of the browsed points.
@@ -133,17 +134,15 @@ impl Reader for BrowsingReader<'_> {
     }
 }
 
-/// Reads the tree as of one moment.
-pub(crate) struct Views {
-    browsing: Mutex<Browsing>,
-    db: Arc<Database>,
+component! {
+    /// Reads the tree as of one moment.
+    pub(crate) struct Views(db: &Arc<Database>) {
+        browsing: Mutex<Browsing> = Mutex::default(),
+        db: Arc<Database> = Arc::clone(db),
+    }
 }
 
 impl Views {
-    pub fn new(db: &Arc<Database>) -> Arc<Self> {
-        Arc::new(Self { browsing: Mutex::default(), db: Arc::clone(db) })
-    }
-
     /// Returns the tree as it is now.
     pub fn now(&self) -> Result<TreeView<'_>, MetadataError> {
         Ok(TreeView::new(BrowsingReader { views: self, rows: self.db.engine.snapshot()? }))

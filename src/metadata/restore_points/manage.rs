@@ -14,6 +14,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
 use crate::types::Cid;
+use crate::types::macros::component;
 
 pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), MetadataError> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
@@ -23,25 +24,18 @@ pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), Met
     Ok(())
 }
 
-/// The restore points, with their versions and deltas.
-pub(crate) struct RestorePoints {
-    /// Held while versions are swept.
-    pub(super) version_sweep: Mutex<()>,
-    pub(super) has_unswept_versions: AtomicBool,
-    pub(super) db: Arc<Database>,
-    pub(super) catalog: Arc<Catalog>,
+component! {
+    /// The restore points, with their versions and deltas.
+    pub(crate) struct RestorePoints(db: &Arc<Database>, catalog: &Arc<Catalog>) {
+        /// Held while versions are swept.
+        pub(super) version_sweep: Mutex<()> = Mutex::default(),
+        pub(super) has_unswept_versions: AtomicBool = AtomicBool::default(),
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        pub(super) catalog: Arc<Catalog> = Arc::clone(catalog),
+    }
 }
 
 impl RestorePoints {
-    pub fn new(db: &Arc<Database>, catalog: &Arc<Catalog>) -> Arc<Self> {
-        Arc::new(Self {
-            version_sweep: Mutex::default(),
-            has_unswept_versions: AtomicBool::default(),
-            db: Arc::clone(db),
-            catalog: Arc::clone(catalog),
-        })
-    }
-
     pub fn list(&self) -> Arc<Points> {
         self.db.restore_points()
     }

@@ -21,6 +21,7 @@ use crate::protocol::request::{Request, request};
 use crate::runtime::{Clock, SystemClock};
 use crate::types::ByteSize;
 use crate::types::input::time::rfc3339;
+use crate::types::macros::named_enum;
 
 /// Backs up a directory. It has no `Debug`, because it may hold a key.
 #[derive(Clone, Serialize, Deserialize)]
@@ -237,22 +238,14 @@ pub(crate) struct ImportBackup {
 
 request!(ImportBackup, "backup_import", ImportedBackup);
 
-/// The state that a backup is put in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum BackupChange {
-    Held,
-    Released,
-    Removed,
-}
-
-impl BackupChange {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Held => "held",
-            Self::Released => "released",
-            Self::Removed => "removed",
-        }
+named_enum! {
+    /// The state that a backup is put in.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub(crate) enum BackupChange {
+        Held = "held",
+        Released = "released",
+        Removed = "removed",
     }
 }
 

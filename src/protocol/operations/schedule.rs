@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::protocol::request::request;
+use crate::types::macros::named_enum;
 
 /// Lists the schedules with their state and history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -42,29 +43,19 @@ pub(crate) struct RunSchedule {
 
 request!(RunSchedule, "schedule_run", ScheduleRun);
 
-/// The outcome of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum RunResult {
-    Ok,
-    /// Nothing had changed since the previous snapshot or backup.
-    Skipped,
-    Failed,
-    /// The run found data that is missing or corrupt.
-    Damaged,
-    /// An unmount or the client's exit ended the run.
-    Interrupted,
-}
-
-impl RunResult {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Skipped => "skipped",
-            Self::Failed => "failed",
-            Self::Damaged => "damaged",
-            Self::Interrupted => "interrupted",
-        }
+named_enum! {
+    /// The outcome of a run.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub(crate) enum RunResult {
+        Ok = "ok",
+        /// Nothing had changed since the previous snapshot or backup.
+        Skipped = "skipped",
+        Failed = "failed",
+        /// The run found data that is missing or corrupt.
+        Damaged = "damaged",
+        /// An unmount or the client's exit ended the run.
+        Interrupted = "interrupted",
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::types::Timestamp;
+use crate::types::macros::named_enum;
 
 /// Maximum subjects tracked individually per alarm kind.
 const MAX_SUBJECTS: usize = 128;
@@ -15,42 +16,28 @@ pub const OTHERS: &str = "others";
 /// Maximum alarms tracked by a rate limiter.
 const MAX_TRACKED_ALARMS: usize = 1024;
 
-/// A condition that requires an operator's attention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AlarmKind {
-    /// Some contents have fewer replicas than their policy's minimum.
-    BelowMin,
-    /// A content has no known good replica.
-    Corrupt,
-    /// A backend has been unreachable for some time.
-    BackendDown,
-    /// A backend or the local store is nearly full.
-    Capacity,
-    /// Costs exceed the ceiling.
-    Cost,
-    /// A test alarm sent by `cairn hooks test`.
-    Test,
+named_enum! {
+    /// A condition that requires an operator's attention.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum AlarmKind {
+        /// Some contents have fewer replicas than their policy's minimum.
+        BelowMin = "below_min",
+        /// A content has no known good replica.
+        Corrupt = "corrupt",
+        /// A backend has been unreachable for some time.
+        BackendDown = "backend_down",
+        /// A backend or the local store is nearly full.
+        Capacity = "capacity",
+        /// Costs exceed the ceiling.
+        Cost = "cost",
+        /// A test alarm sent by `cairn hooks test`.
+        Test = "test",
+    }
+    pub const ALL: [Self; 6];
 }
 
 impl AlarmKind {
-    /// All kinds that a hook can subscribe to.
-    pub const ALL: [Self; 6] =
-        [Self::BelowMin, Self::Corrupt, Self::BackendDown, Self::Capacity, Self::Cost, Self::Test];
-
-    /// Returns the name used in JSON and in settings.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::BelowMin => "below_min",
-            Self::Corrupt => "corrupt",
-            Self::BackendDown => "backend_down",
-            Self::Capacity => "capacity",
-            Self::Cost => "cost",
-            Self::Test => "test",
-        }
-    }
-
     /// Parses a name produced by [`AlarmKind::as_str`].
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {

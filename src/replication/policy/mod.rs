@@ -12,24 +12,27 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::types::BackendId;
+use crate::types::macros::named_enum;
 
-/// The durability that `fsync` (or `close`) waits for before it returns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Level {
-    /// Wait for the local disk only.
-    LocalDurability,
-    /// Wait for one replica besides the local one, if a backend is available.
-    Single,
-    /// Wait for `max(min, target/2 + 1)` replicas.
-    #[default]
-    Quorum,
-    /// Wait for every selected backend.
-    All,
-    /// Wait for the first tier's replicas. Later tiers are filled in order.
-    Tiered,
-    /// Wait for the first replica, then fill tier by tier up to the target.
-    Progressive,
+named_enum! {
+    /// The durability that `fsync` (or `close`) waits for before it returns.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum Level {
+        /// Wait for the local disk only.
+        LocalDurability = "LOCAL_DURABILITY",
+        /// Wait for one replica besides the local one, if a backend is available.
+        Single = "SINGLE",
+        /// Wait for `max(min, target/2 + 1)` replicas.
+        #[default]
+        Quorum = "QUORUM",
+        /// Wait for every selected backend.
+        All = "ALL",
+        /// Wait for the first tier's replicas. Later tiers are filled in order.
+        Tiered = "TIERED",
+        /// Wait for the first replica, then fill tier by tier up to the target.
+        Progressive = "PROGRESSIVE",
+    }
 }
 
 /// The kind of failure domain in which two replicas must differ to count separately. Replicas that
@@ -193,21 +196,6 @@ pub enum WriteResult {
     BelowQuorum,
     /// Only the local copy exists.
     NoReplication,
-}
-
-impl Level {
-    /// Returns the name used in text and JSON.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::LocalDurability => "LOCAL_DURABILITY",
-            Self::Single => "SINGLE",
-            Self::Quorum => "QUORUM",
-            Self::All => "ALL",
-            Self::Tiered => "TIERED",
-            Self::Progressive => "PROGRESSIVE",
-        }
-    }
 }
 
 impl Policy {

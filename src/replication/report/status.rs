@@ -3,24 +3,27 @@
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::{ContentRecord, CopyState, PinState, QueueRecord};
+use crate::types::macros::named_enum;
 
-/// Replication status of a content. The names follow the design document.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum ReplicationStatus {
-    /// Replicas are needed, and no attempt has been made yet.
-    Pending,
-    /// Work on a replica is queued or running.
-    InProgress,
-    /// The target is reached.
-    Complete,
-    /// The content meets `min` but not the target: the last attempt failed, or no further backend
-    /// is available.
-    Partial,
-    /// The content is below `min`: the last attempt failed, or no further backend is available.
-    Failed,
-    /// A replica's data does not match its CID and needs repair.
-    Conflict,
+named_enum! {
+    /// Replication status of a content. The names follow the design document.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum ReplicationStatus {
+        /// Replicas are needed, and no attempt has been made yet.
+        Pending = "PENDING",
+        /// Work on a replica is queued or running.
+        InProgress = "IN_PROGRESS",
+        /// The target is reached.
+        Complete = "COMPLETE",
+        /// The content meets `min` but not the target: the last attempt failed, or no further
+        /// backend is available.
+        Partial = "PARTIAL",
+        /// The content is below `min`: the last attempt failed, or no further backend is available.
+        Failed = "FAILED",
+        /// A replica's data does not match its CID and needs repair.
+        Conflict = "CONFLICT",
+    }
 }
 
 impl ReplicationStatus {
@@ -39,19 +42,6 @@ impl ReplicationStatus {
             PinState::BelowMin => Self::Failed,
             // In the last two states the count is met, but the placement violates the policy.
             PinState::BelowTarget | PinState::AtTarget | PinState::OverMax => Self::Partial,
-        }
-    }
-
-    /// Returns the name used in text and JSON.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "PENDING",
-            Self::InProgress => "IN_PROGRESS",
-            Self::Complete => "COMPLETE",
-            Self::Partial => "PARTIAL",
-            Self::Failed => "FAILED",
-            Self::Conflict => "CONFLICT",
         }
     }
 }

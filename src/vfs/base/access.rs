@@ -6,32 +6,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::following::FollowedTree;
 use crate::replication::Checkpointer;
 use crate::types::Ino;
+use crate::types::macros::component;
 use crate::vfs::cut::bursts::Bursts;
 use crate::vfs::error::VfsError;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
-/// Refuses changes on a mount that is read-only, follows, is frozen or is fenced.
-pub(crate) struct WriteAccess {
-    /// Changes are refused, as in a fenced session, but pending ones are still replicated.
-    frozen: AtomicBool,
-    checkpointer: Arc<Checkpointer>,
-    options: Arc<VfsOptions>,
-    bursts: Arc<Bursts>,
-    following: Arc<FollowedTree>,
+component! {
+    /// Refuses changes on a mount that is read-only, follows, is frozen or is fenced.
+    pub(crate) struct WriteAccess(shared: &Shared, following: &Arc<FollowedTree>) {
+        /// Changes are refused, as in a fenced session, but pending ones are still replicated.
+        frozen: AtomicBool = AtomicBool::default(),
+        checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        bursts: Arc<Bursts> = Arc::clone(&shared.bursts),
+        following: Arc<FollowedTree> = Arc::clone(following),
+    }
 }
 
 impl WriteAccess {
-    pub fn new(shared: &Shared, following: &Arc<FollowedTree>) -> Arc<Self> {
-        Arc::new(Self {
-            frozen: AtomicBool::default(),
-            checkpointer: Arc::clone(&shared.checkpointer),
-            options: Arc::clone(&shared.options),
-            bursts: Arc::clone(&shared.bursts),
-            following: Arc::clone(following),
-        })
-    }
-
     /// Fails with `EROFS` if the mount is read-only or fenced, or if any of `inos` is frozen.
     pub fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {

@@ -7,39 +7,29 @@ use crate::metadata::Namespace;
 use crate::runtime::{Held, Spool};
 use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
 use crate::types::Ino;
+use crate::types::macros::component;
 use crate::vfs::error::VfsError;
 use crate::vfs::node::{Node, NodeState, NodeTable};
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
-/// The totals of all dirty files. Each is the sum of their shares in `NodeState`.
-pub(crate) struct DirtyBudget {
-    memory_bytes: AtomicU64,
-    /// Disk space that commits will need.
-    owed_bytes: AtomicU64,
-    /// Number of changes to staged data so far.
-    changes: AtomicU64,
-    spool: Arc<Spool>,
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
+component! {
+    /// The totals of all dirty files. Each is the sum of their shares in `NodeState`.
+    pub(crate) struct DirtyBudget(shared: &Shared) {
+        memory_bytes: AtomicU64 = AtomicU64::default(),
+        /// Disk space that commits will need.
+        owed_bytes: AtomicU64 = AtomicU64::default(),
+        /// Number of changes to staged data so far.
+        changes: AtomicU64 = AtomicU64::default(),
+        spool: Arc<Spool> = Spool::new(shared.store.root(), shared.options.held_bytes),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+    }
 }
 
 impl DirtyBudget {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(Self {
-            memory_bytes: AtomicU64::default(),
-            owed_bytes: AtomicU64::default(),
-            changes: AtomicU64::default(),
-            spool: Spool::new(shared.store.root(), shared.options.held_bytes),
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-        })
-    }
-
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }

@@ -16,6 +16,7 @@ use super::locks::FileLocks;
 use crate::metadata::{InodeRecord, MetadataError, Namespace};
 use crate::replication::{PatchedFile, PatchedFiles, ReplicationError, TreeReader};
 use crate::types::Ino;
+use crate::types::macros::component;
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::external_creates::CreateScope;
 use crate::vfs::cache::inodes::InodeCache;
@@ -45,31 +46,26 @@ struct LastState {
     until: Instant,
 }
 
-/// The part of a follower's tree that is not in its metadata.
-pub(crate) struct FollowedTree {
-    /// `None` on a writer.
-    following: Option<Following>,
-    namespace: Arc<Namespace>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    directory_cids: Arc<DirectoryCidCache>,
-    kernel: Arc<KernelCaches>,
-    locks: Arc<FileLocks>,
+component! {
+    /// The part of a follower's tree that is not in its metadata.
+    pub(crate) struct FollowedTree(
+        shared: &Shared,
+        kernel: &Arc<KernelCaches>,
+        locks: &Arc<FileLocks>,
+    ) {
+        /// `None` on a writer.
+        following: Option<Following> =
+            shared.replicator.registry().is_following().then(Following::default),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
+        kernel: Arc<KernelCaches> = Arc::clone(kernel),
+        locks: Arc<FileLocks> = Arc::clone(locks),
+    }
 }
 
 impl FollowedTree {
-    pub fn new(shared: &Shared, kernel: &Arc<KernelCaches>, locks: &Arc<FileLocks>) -> Arc<Self> {
-        Arc::new(Self {
-            following: shared.replicator.registry().is_following().then(Following::default),
-            namespace: Arc::clone(&shared.namespace),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            directory_cids: Arc::clone(&shared.directory_cids),
-            kernel: Arc::clone(kernel),
-            locks: Arc::clone(locks),
-        })
-    }
-
     pub fn is_following(&self) -> bool {
         self.following.is_some()
     }

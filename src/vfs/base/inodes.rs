@@ -6,6 +6,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::following::FollowedTree;
 use crate::metadata::{InodeFlags, InodeRecord, MetadataError, Namespace};
+use crate::types::macros::component;
 use crate::types::{Ino, printable_path};
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
@@ -21,34 +22,24 @@ const STRIPES: usize = 256;
 /// full search would take longer than the change itself.
 const MAX_PATH_SEARCH_ENTRIES: u64 = 4096;
 
-/// The inodes as readers see them, and the directories' locks.
-pub(crate) struct Inodes {
-    stripes: Vec<Mutex<()>>,
-    namespace: Arc<Namespace>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    directory_cids: Arc<DirectoryCidCache>,
-    kernel: Arc<KernelCaches>,
-    following: Arc<FollowedTree>,
-}
-
-impl Inodes {
-    pub fn new(
+component! {
+    /// The inodes as readers see them, and the directories' locks.
+    pub(crate) struct Inodes(
         shared: &Shared,
         kernel: &Arc<KernelCaches>,
         following: &Arc<FollowedTree>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            stripes: (0..STRIPES).map(|_| Mutex::new(())).collect(),
-            namespace: Arc::clone(&shared.namespace),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            directory_cids: Arc::clone(&shared.directory_cids),
-            kernel: Arc::clone(kernel),
-            following: Arc::clone(following),
-        })
+    ) {
+        stripes: Vec<Mutex<()>> = (0..STRIPES).map(|_| Mutex::new(())).collect(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
+        kernel: Arc<KernelCaches> = Arc::clone(kernel),
+        following: Arc<FollowedTree> = Arc::clone(following),
     }
+}
 
+impl Inodes {
     /// Returns the inode's path for use in an event, or its number if a short search finds no path.
     pub fn event_subject(&self, ino: Ino) -> String {
         match self.namespace.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {

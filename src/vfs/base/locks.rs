@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::metadata::Namespace;
 use crate::replication::Replicator;
+use crate::types::macros::component;
 use crate::types::{Ino, Name};
 use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::VfsError;
@@ -18,29 +19,20 @@ use crate::vfs::shared::Shared;
 
 const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Knows which files are busy, and shows a cut each file before it changes.
-pub(crate) struct FileLocks {
-    /// Number of files that are being committed or synced.
-    busy_nodes: AtomicUsize,
-    commits_ended: watch::Sender<u64>,
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    nodes: Arc<NodeTable>,
-    captures: Arc<Captures>,
+component! {
+    /// Knows which files are busy, and shows a cut each file before it changes.
+    pub(crate) struct FileLocks(shared: &Shared) {
+        /// Number of files that are being committed or synced.
+        busy_nodes: AtomicUsize = AtomicUsize::default(),
+        commits_ended: watch::Sender<u64> = watch::Sender::new(0),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        captures: Arc<Captures> = Arc::clone(&shared.captures),
+    }
 }
 
 impl FileLocks {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(Self {
-            busy_nodes: AtomicUsize::default(),
-            commits_ended: watch::Sender::new(0),
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            nodes: Arc::clone(&shared.nodes),
-            captures: Arc::clone(&shared.captures),
-        })
-    }
-
     pub fn watch_commits(&self) -> watch::Receiver<u64> {
         self.commits_ended.subscribe()
     }

@@ -20,6 +20,7 @@ use crate::metadata::{EventKind, InodeRecord, MetadataError, Namespace, TreeView
 use crate::replication::{
     Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression, split_rule,
 };
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino};
 use crate::vfs::error::VfsError;
 use crate::vfs::node::Node;
@@ -77,37 +78,26 @@ impl Walk<'_> {
     }
 }
 
-/// The mount's policy, and the walks that apply changed rules.
-pub(crate) struct Policies {
-    policy: RwLock<Policy>,
-    policy_walker: PolicyWalker,
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    options: Arc<VfsOptions>,
-    locks: Arc<FileLocks>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-}
-
-impl Policies {
-    pub fn new(
+component! {
+    /// The mount's policy, and the walks that apply changed rules.
+    pub(crate) struct Policies(
         shared: &Shared,
         locks: &Arc<FileLocks>,
         access: &Arc<WriteAccess>,
         inodes: &Arc<Inodes>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            policy: RwLock::new(shared.options.policy.clone()),
-            policy_walker: PolicyWalker::default(),
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            options: Arc::clone(&shared.options),
-            locks: Arc::clone(locks),
-            access: Arc::clone(access),
-            inodes: Arc::clone(inodes),
-        })
+    ) {
+        policy: RwLock<Policy> = RwLock::new(shared.options.policy.clone()),
+        policy_walker: PolicyWalker = PolicyWalker::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        locks: Arc<FileLocks> = Arc::clone(locks),
+        access: Arc<WriteAccess> = Arc::clone(access),
+        inodes: Arc<Inodes> = Arc::clone(inodes),
     }
+}
 
+impl Policies {
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
     pub fn start_walks(self: &Arc<Self>) -> Result<(), VfsError> {
         let due = !self.namespace.walks_due()?.is_empty();

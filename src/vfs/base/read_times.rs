@@ -23,6 +23,7 @@ use std::sync::Arc;
 use crate::metadata::{InodeRecord, Namespace};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
+use crate::types::macros::component;
 use crate::types::{AccessTimes, Ino, Timestamp};
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::pending_atimes::{
@@ -47,32 +48,21 @@ fn needs_update(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool 
         || now.seconds.saturating_sub(atime.seconds) >= DAY_S
 }
 
-/// The times of reads that are not written to the metadata yet.
-pub(crate) struct ReadTimes {
-    pending_atimes: PendingAtimes,
-    pending_reads: PendingReads,
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
+component! {
+    /// The times of reads that are not written to the metadata yet.
+    pub(crate) struct ReadTimes(shared: &Shared) {
+        pending_atimes: PendingAtimes = PendingAtimes::new(shared.options.access_times),
+        pending_reads: PendingReads = PendingReads::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+    }
 }
 
 impl ReadTimes {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(Self {
-            pending_atimes: PendingAtimes::new(shared.options.access_times),
-            pending_reads: PendingReads::default(),
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-        })
-    }
-
     pub fn set_access_times(&self, mode: AccessTimes) {
         self.pending_atimes.set_mode(mode);
     }

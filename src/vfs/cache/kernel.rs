@@ -8,6 +8,7 @@ use parking_lot::RwLock;
 use super::external_creates::{CreateScope, ExternalCreates};
 use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use crate::types::Ino;
+use crate::types::macros::component;
 
 /// Invalidates the kernel's caches after changes that bypass it, such as imports.
 ///
@@ -21,17 +22,15 @@ pub trait KernelCache: Send + Sync {
     fn invalidate_listing(&self, directory: Ino);
 }
 
-/// The connection to the kernel, and the creations that it does not know of.
-pub(crate) struct KernelCaches {
-    kernel: RwLock<Option<Arc<dyn KernelCache>>>,
-    external_creates: ExternalCreates,
+component! {
+    /// The connection to the kernel, and the creations that it does not know of.
+    pub(crate) struct KernelCaches() {
+        kernel: RwLock<Option<Arc<dyn KernelCache>>> = RwLock::default(),
+        external_creates: ExternalCreates = ExternalCreates::default(),
+    }
 }
 
 impl KernelCaches {
-    pub fn new() -> Arc<Self> {
-        Arc::new(Self { kernel: RwLock::default(), external_creates: ExternalCreates::default() })
-    }
-
     pub fn kernel_cache(&self) -> Option<Arc<dyn KernelCache>> {
         self.kernel.read().clone()
     }

@@ -16,6 +16,7 @@ use crate::metadata::{ContentCommit, InodeRecord, Namespace, PointKind, RestoreP
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::LocalStore;
+use crate::types::macros::component;
 use crate::types::{Ino, Name, cid};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
@@ -42,57 +43,37 @@ fn without_replicas(mut commit: ContentCommit) -> ContentCommit {
     ContentCommit { enqueue: false, ..commit }
 }
 
-/// Creates restore points, one at a time.
-pub(crate) struct PointMaker {
-    /// Locked while a restore point is created.
-    point: Mutex<PointState>,
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    captures: Arc<Captures>,
-    bursts: Arc<Bursts>,
-    kernel: Arc<KernelCaches>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    builder: Arc<ContentBuilder>,
-    committer: Arc<Committer>,
-    deltas: Arc<Deltas>,
-    cuts: Arc<Cuts>,
-}
-
-impl PointMaker {
-    pub fn new(
+component! {
+    /// Creates restore points, one at a time.
+    pub(crate) struct PointMaker(
         shared: &Shared,
         base: &Base,
         write: &WritePath,
         deltas: &Arc<Deltas>,
         cuts: &Arc<Cuts>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            point: Mutex::default(),
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            captures: Arc::clone(&shared.captures),
-            bursts: Arc::clone(&shared.bursts),
-            kernel: Arc::clone(&base.kernel),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            builder: Arc::clone(&write.builder),
-            committer: Arc::clone(&write.committer),
-            deltas: Arc::clone(deltas),
-            cuts: Arc::clone(cuts),
-        })
+    ) {
+        /// Locked while a restore point is created.
+        point: Mutex<PointState> = Mutex::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        captures: Arc<Captures> = Arc::clone(&shared.captures),
+        bursts: Arc<Bursts> = Arc::clone(&shared.bursts),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        deltas: Arc<Deltas> = Arc::clone(deltas),
+        cuts: Arc<Cuts> = Arc::clone(cuts),
     }
+}
 
+impl PointMaker {
     /// Creates a restore point that has every change that ended before the call, and makes it
     /// durable locally.
     pub fn create(&self, kind: PointKind<'_>) -> Result<RestorePoint, VfsError> {

@@ -10,6 +10,7 @@ use crate::content::{Changed, Link};
 use crate::metadata::{ContentCommit, InodeRecord, Namespace, TreeView};
 use crate::runtime::Clock;
 use crate::store::{LocalStore, StagedLeaves};
+use crate::types::macros::component;
 use crate::types::{Cid, Ino};
 use crate::vfs::base::Base;
 use crate::vfs::base::inodes::Inodes;
@@ -41,42 +42,26 @@ pub(super) struct SealedFile {
     pub edit: Option<SealedEdit>,
 }
 
-/// Takes cuts of the tree. Several may be in progress.
-pub(crate) struct Cuts {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    captures: Arc<Captures>,
-    stranded: Arc<StrandedFiles>,
-    inodes: Arc<Inodes>,
-    policies: Arc<Policies>,
-    reader: Arc<ContentReader>,
-    builder: Arc<ContentBuilder>,
-    committer: Arc<Committer>,
-    deltas: Arc<Deltas>,
+component! {
+    /// Takes cuts of the tree. Several may be in progress.
+    pub(crate) struct Cuts(shared: &Shared, base: &Base, write: &WritePath, deltas: &Arc<Deltas>) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        captures: Arc<Captures> = Arc::clone(&shared.captures),
+        stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        deltas: Arc<Deltas> = Arc::clone(deltas),
+    }
 }
 
 impl Cuts {
-    pub fn new(shared: &Shared, base: &Base, write: &WritePath, deltas: &Arc<Deltas>) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            captures: Arc::clone(&shared.captures),
-            stranded: Arc::clone(&shared.stranded),
-            inodes: Arc::clone(&base.inodes),
-            policies: Arc::clone(&base.policies),
-            reader: Arc::clone(&base.reader),
-            builder: Arc::clone(&write.builder),
-            committer: Arc::clone(&write.committer),
-            deltas: Arc::clone(deltas),
-        })
-    }
-
     /// Returns the content that a file had at a cut. `row` is its record in `view`. The blocks are
     /// readable, and become durable with [`Self::sync_sealed`].
     pub(super) fn seal(

@@ -11,6 +11,7 @@ use crate::metadata::{Chain, Namespace};
 use crate::replication::{Edit, Journal, Quorum, Replicator};
 use crate::runtime::failpoint;
 use crate::store::Staging;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
@@ -39,32 +40,21 @@ pub(crate) enum Patched {
     Unsuitable,
 }
 
-/// Extends the journal chains of files.
-pub(crate) struct Patcher {
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    journal: Arc<Journal>,
-    options: Arc<VfsOptions>,
-    budget: Arc<DirtyBudget>,
-    policies: Arc<Policies>,
-    reader: Arc<ContentReader>,
-    flusher: Arc<Flusher>,
+component! {
+    /// Extends the journal chains of files.
+    pub(crate) struct Patcher(shared: &Shared, base: &Base, flusher: &Arc<Flusher>) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        journal: Arc<Journal> = Arc::clone(&shared.journal),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        flusher: Arc<Flusher> = Arc::clone(flusher),
+    }
 }
 
 impl Patcher {
-    pub fn new(shared: &Shared, base: &Base, flusher: &Arc<Flusher>) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            journal: Arc::clone(&shared.journal),
-            options: Arc::clone(&shared.options),
-            budget: Arc::clone(&base.budget),
-            policies: Arc::clone(&base.policies),
-            reader: Arc::clone(&base.reader),
-            flusher: Arc::clone(flusher),
-        })
-    }
-
     /// Records the file's changes on the local disk, and adds them to the next journal record.
     pub fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched, VfsError> {
         self.patch_node(&handle.node, quorum, |state| self.flusher.sync_bytes_of(handle, state))

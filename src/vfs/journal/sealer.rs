@@ -13,6 +13,7 @@ use crate::metadata::{Chain, Namespace};
 use crate::replication::{Checkpointer, Journal, Replicator};
 use crate::runtime::{Shutdown, Worker, failpoint};
 use crate::types::Ino;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
@@ -33,37 +34,24 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long an admin request waits for closed files to be sealed and replicated.
 const SETTLE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Ends the journal chains of files.
-pub(crate) struct Sealer {
-    /// A wait for the sealing of closed files has timed out.
-    sealing_is_slow: AtomicBool,
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    checkpointer: Arc<Checkpointer>,
-    journal: Arc<Journal>,
-    nodes: Arc<NodeTable>,
-    commit_queue: Arc<CommitQueue>,
-    locks: Arc<FileLocks>,
-    policies: Arc<Policies>,
-    committer: Arc<Committer>,
+component! {
+    /// Ends the journal chains of files.
+    pub(crate) struct Sealer(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
+        /// A wait for the sealing of closed files has timed out.
+        sealing_is_slow: AtomicBool = AtomicBool::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
+        journal: Arc<Journal> = Arc::clone(&shared.journal),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        commit_queue: Arc<CommitQueue> = Arc::clone(&shared.commit_queue),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        committer: Arc<Committer> = Arc::clone(committer),
+    }
 }
 
 impl Sealer {
-    pub fn new(shared: &Shared, base: &Base, committer: &Arc<Committer>) -> Arc<Self> {
-        Arc::new(Self {
-            sealing_is_slow: AtomicBool::default(),
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            checkpointer: Arc::clone(&shared.checkpointer),
-            journal: Arc::clone(&shared.journal),
-            nodes: Arc::clone(&shared.nodes),
-            commit_queue: Arc::clone(&shared.commit_queue),
-            locks: Arc::clone(&base.locks),
-            policies: Arc::clone(&base.policies),
-            committer: Arc::clone(committer),
-        })
-    }
-
     /// Starts the thread, which ends on `shutdown`.
     pub fn start(self: &Arc<Self>, shutdown: Shutdown) -> std::io::Result<()> {
         let weak = Arc::downgrade(self);

@@ -11,6 +11,7 @@ use crate::metadata::{
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::LocalStore;
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
@@ -86,55 +87,35 @@ pub struct StatFs {
     pub free_inodes: u64,
 }
 
-/// Reads and changes the attributes of inodes.
-pub(crate) struct Attributes {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    nodes: Arc<NodeTable>,
-    handles: Arc<HandleTable>,
-    inode_cache: Arc<InodeCache>,
-    kernel: Arc<KernelCaches>,
-    budget: Arc<DirtyBudget>,
-    locks: Arc<FileLocks>,
-    following: Arc<FollowedTree>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    read_times: Arc<ReadTimes>,
-    policies: Arc<Policies>,
-    committer: Arc<Committer>,
-    writer: Arc<FileWriter>,
-}
-
-impl Attributes {
-    pub fn new(
+component! {
+    /// Reads and changes the attributes of inodes.
+    pub(crate) struct Attributes(
         shared: &Shared,
         base: &Base,
         write: &WritePath,
         writer: &Arc<FileWriter>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            nodes: Arc::clone(&shared.nodes),
-            handles: Arc::clone(&shared.handles),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            kernel: Arc::clone(&base.kernel),
-            budget: Arc::clone(&base.budget),
-            locks: Arc::clone(&base.locks),
-            following: Arc::clone(&base.following),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            read_times: Arc::clone(&base.read_times),
-            policies: Arc::clone(&base.policies),
-            committer: Arc::clone(&write.committer),
-            writer: Arc::clone(writer),
-        })
+    ) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        handles: Arc<HandleTable> = Arc::clone(&shared.handles),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        following: Arc<FollowedTree> = Arc::clone(&base.following),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        writer: Arc<FileWriter> = Arc::clone(writer),
     }
+}
 
+impl Attributes {
     /// Returns the attributes as readers see them, including uncommitted changes.
     pub fn get(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
         let Some(_view) = self.following.stable_view() else { return self.own_attributes(ino) };

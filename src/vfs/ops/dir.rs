@@ -10,6 +10,7 @@ use crate::metadata::{
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
@@ -55,55 +56,36 @@ impl DirEntry {
     }
 }
 
-/// Changes names, each under its directory's lock.
-pub(crate) struct Directories {
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    directory_cids: Arc<DirectoryCidCache>,
-    bursts: Arc<Bursts>,
-    locks: Arc<FileLocks>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    read_times: Arc<ReadTimes>,
-    policies: Arc<Policies>,
-    committer: Arc<Committer>,
-    restore_points: Arc<PointMaker>,
-    attributes: Arc<Attributes>,
-    orphans: Arc<Orphans>,
-}
-
-impl Directories {
-    pub fn new(
+component! {
+    /// Changes names, each under its directory's lock.
+    pub(crate) struct Directories(
         shared: &Shared,
         base: &Base,
         write: &WritePath,
         restore_points: &Arc<PointMaker>,
         attributes: &Arc<Attributes>,
         orphans: &Arc<Orphans>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            directory_cids: Arc::clone(&shared.directory_cids),
-            bursts: Arc::clone(&shared.bursts),
-            locks: Arc::clone(&base.locks),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            read_times: Arc::clone(&base.read_times),
-            policies: Arc::clone(&base.policies),
-            committer: Arc::clone(&write.committer),
-            restore_points: Arc::clone(restore_points),
-            attributes: Arc::clone(attributes),
-            orphans: Arc::clone(orphans),
-        })
+    ) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
+        bursts: Arc<Bursts> = Arc::clone(&shared.bursts),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        restore_points: Arc<PointMaker> = Arc::clone(restore_points),
+        attributes: Arc<Attributes> = Arc::clone(attributes),
+        orphans: Arc<Orphans> = Arc::clone(orphans),
     }
+}
 
+impl Directories {
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord), VfsError> {
         let dentry = self.namespace.lookup(parent, name)?;
         Ok((dentry.ino, self.attributes.get(dentry.ino)?))

@@ -17,6 +17,7 @@ use crate::metadata::{
 };
 use crate::runtime::{Step, Worker};
 use crate::store::LocalStore;
+use crate::types::macros::component;
 use crate::types::{Block, FileKind, Ino, Name, WideCid};
 use crate::vfs::base::Base;
 use crate::vfs::base::following::FollowedTree;
@@ -65,36 +66,28 @@ struct CacheScope {
     excluded: HashSet<Ino>,
 }
 
-/// Computes CIDs, and fills the cache of directory CIDs.
-pub(crate) struct CidCalculator {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    directory_cids: Arc<DirectoryCidCache>,
-    following: Arc<FollowedTree>,
-    inodes: Arc<Inodes>,
-    flusher: Arc<Flusher>,
-    committer: Arc<Committer>,
-    cuts: Arc<Cuts>,
+component! {
+    /// Computes CIDs, and fills the cache of directory CIDs.
+    pub(crate) struct CidCalculator(
+        shared: &Shared,
+        base: &Base,
+        write: &WritePath,
+        cuts: &Arc<Cuts>,
+    ) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
+        following: Arc<FollowedTree> = Arc::clone(&base.following),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        flusher: Arc<Flusher> = Arc::clone(&write.flusher),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        cuts: Arc<Cuts> = Arc::clone(cuts),
+    }
 }
 
 impl CidCalculator {
-    pub fn new(shared: &Shared, base: &Base, write: &WritePath, cuts: &Arc<Cuts>) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            directory_cids: Arc::clone(&shared.directory_cids),
-            following: Arc::clone(&base.following),
-            inodes: Arc::clone(&base.inodes),
-            flusher: Arc::clone(&write.flusher),
-            committer: Arc::clone(&write.committer),
-            cuts: Arc::clone(cuts),
-        })
-    }
-
     pub fn link_steps(
         self: &Arc<Self>,
         ino: Ino,

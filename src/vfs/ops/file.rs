@@ -14,6 +14,7 @@ use crate::metadata::{InodeRecord, MetadataError, Namespace, NewNode};
 use crate::runtime::{Clock, Step, Worker};
 use crate::store::RetainedBlocks;
 use crate::types::Ino;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::following::FollowedTree;
@@ -40,30 +41,9 @@ const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// another for the remainder.
 const MAX_COPY_BYTES: u64 = 32 << 20;
 
-/// Opens and releases handles, and reads through them.
-pub(crate) struct OpenFiles {
-    namespace: Arc<Namespace>,
-    clock: Arc<dyn Clock>,
-    nodes: Arc<NodeTable>,
-    handles: Arc<HandleTable>,
-    stranded: Arc<StrandedFiles>,
-    kernel: Arc<KernelCaches>,
-    locks: Arc<FileLocks>,
-    following: Arc<FollowedTree>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    read_times: Arc<ReadTimes>,
-    fetch: Arc<DemandFetch>,
-    reader: Arc<ContentReader>,
-    committer: Arc<Committer>,
-    deltas: Arc<Deltas>,
-    restore_points: Arc<PointMaker>,
-    writer: Arc<FileWriter>,
-    orphans: Arc<Orphans>,
-}
-
-impl OpenFiles {
-    pub fn new(
+component! {
+    /// Opens and releases handles, and reads through them.
+    pub(crate) struct OpenFiles(
         shared: &Shared,
         base: &Base,
         write: &WritePath,
@@ -71,29 +51,29 @@ impl OpenFiles {
         restore_points: &Arc<PointMaker>,
         writer: &Arc<FileWriter>,
         orphans: &Arc<Orphans>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            clock: Arc::clone(&shared.clock),
-            nodes: Arc::clone(&shared.nodes),
-            handles: Arc::clone(&shared.handles),
-            stranded: Arc::clone(&shared.stranded),
-            kernel: Arc::clone(&base.kernel),
-            locks: Arc::clone(&base.locks),
-            following: Arc::clone(&base.following),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            read_times: Arc::clone(&base.read_times),
-            fetch: Arc::clone(&base.fetch),
-            reader: Arc::clone(&base.reader),
-            committer: Arc::clone(&write.committer),
-            deltas: Arc::clone(deltas),
-            restore_points: Arc::clone(restore_points),
-            writer: Arc::clone(writer),
-            orphans: Arc::clone(orphans),
-        })
+    ) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        handles: Arc<HandleTable> = Arc::clone(&shared.handles),
+        stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        following: Arc<FollowedTree> = Arc::clone(&base.following),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
+        fetch: Arc<DemandFetch> = Arc::clone(&base.fetch),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        deltas: Arc<Deltas> = Arc::clone(deltas),
+        restore_points: Arc<PointMaker> = Arc::clone(restore_points),
+        writer: Arc<FileWriter> = Arc::clone(writer),
+        orphans: Arc<Orphans> = Arc::clone(orphans),
     }
+}
 
+impl OpenFiles {
     pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError> {
         if options.write || options.truncate {
             self.access.refuse_read_only(&[ino])?;

@@ -14,6 +14,7 @@ use crate::metadata::{
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
@@ -156,32 +157,21 @@ impl Making {
     }
 }
 
-/// Starts creations that bypass the kernel.
-pub(crate) struct Grafts {
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    kernel: Arc<KernelCaches>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    policies: Arc<Policies>,
-    builder: Arc<ContentBuilder>,
+component! {
+    /// Starts creations that bypass the kernel.
+    pub(crate) struct Grafts(shared: &Shared, base: &Base, write: &WritePath) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
+    }
 }
 
 impl Grafts {
-    pub fn new(shared: &Shared, base: &Base, write: &WritePath) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            kernel: Arc::clone(&base.kernel),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            policies: Arc::clone(&base.policies),
-            builder: Arc::clone(&write.builder),
-        })
-    }
-
     /// Begins creating `name` in `parent` without a kernel request. Blocks for up to 1.5 s, until
     /// any negative dentry for the name has expired.
     #[expect(

@@ -10,6 +10,7 @@ use super::attr::Attributes;
 use crate::metadata::{InodeRecord, MetadataError, Namespace, Removed};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, space_reserve};
+use crate::types::macros::component;
 use crate::types::{Ino, Name};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -24,34 +25,22 @@ use crate::vfs::shared::Shared;
 /// How often a lookup restarts because the name was replaced while it ran.
 const LOOKUP_ATTEMPTS: usize = 64;
 
-/// Counts the kernel's references, and deletes the inodes that nothing refers to.
-pub(crate) struct Orphans {
-    references: References,
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    captures: Arc<Captures>,
-    budget: Arc<DirtyBudget>,
-    inodes: Arc<Inodes>,
-    attributes: Arc<Attributes>,
+component! {
+    /// Counts the kernel's references, and deletes the inodes that nothing refers to.
+    pub(crate) struct Orphans(shared: &Shared, base: &Base, attributes: &Arc<Attributes>) {
+        references: References = References::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        captures: Arc<Captures> = Arc::clone(&shared.captures),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        attributes: Arc<Attributes> = Arc::clone(attributes),
+    }
 }
 
 impl Orphans {
-    pub fn new(shared: &Shared, base: &Base, attributes: &Arc<Attributes>) -> Arc<Self> {
-        Arc::new(Self {
-            references: References::default(),
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            captures: Arc::clone(&shared.captures),
-            budget: Arc::clone(&base.budget),
-            inodes: Arc::clone(&base.inodes),
-            attributes: Arc::clone(attributes),
-        })
-    }
-
     /// Finds a name and takes a kernel reference to its inode.
     pub fn lookup_referenced(
         &self,

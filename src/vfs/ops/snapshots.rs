@@ -7,6 +7,7 @@ use rustix::io::Errno;
 use crate::metadata::{MetadataError, Namespace, SnapshotNote, TreeCounts};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
+use crate::types::macros::component;
 use crate::types::{Ino, Name, printable_path};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
@@ -21,34 +22,22 @@ use crate::vfs::shared::Shared;
 /// A progress callback. Returning an error cancels the operation.
 pub(crate) type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
-/// Makes cuts permanent as snapshots.
-pub(crate) struct Snapshots {
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    handles: Arc<HandleTable>,
-    inode_cache: Arc<InodeCache>,
-    directory_cids: Arc<DirectoryCidCache>,
-    kernel: Arc<KernelCaches>,
-    access: Arc<WriteAccess>,
-    cuts: Arc<Cuts>,
+component! {
+    /// Makes cuts permanent as snapshots.
+    pub(crate) struct Snapshots(shared: &Shared, base: &Base, cuts: &Arc<Cuts>) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        handles: Arc<HandleTable> = Arc::clone(&shared.handles),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        cuts: Arc<Cuts> = Arc::clone(cuts),
+    }
 }
 
 impl Snapshots {
-    pub fn new(shared: &Shared, base: &Base, cuts: &Arc<Cuts>) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            handles: Arc::clone(&shared.handles),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            directory_cids: Arc::clone(&shared.directory_cids),
-            kernel: Arc::clone(&base.kernel),
-            access: Arc::clone(&base.access),
-            cuts: Arc::clone(cuts),
-        })
-    }
-
     /// Takes a snapshot of a directory at one moment, which is after everything written before the
     /// call. Returns once the snapshot is durable locally.
     pub fn create_snapshot(

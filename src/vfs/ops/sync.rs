@@ -21,6 +21,7 @@ use crate::replication::{
 };
 use crate::runtime::{Step, failpoint};
 use crate::store::Staging;
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -64,44 +65,27 @@ struct SyncRequest {
     busy_waits: u32,
 }
 
-/// Makes files and names as durable as their policies require.
-pub(crate) struct Syncs {
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    checkpointer: Arc<Checkpointer>,
-    journal: Arc<Journal>,
-    handles: Arc<HandleTable>,
-    budget: Arc<DirtyBudget>,
-    locks: Arc<FileLocks>,
-    following: Arc<FollowedTree>,
-    inodes: Arc<Inodes>,
-    policies: Arc<Policies>,
-    flusher: Arc<Flusher>,
-    committer: Arc<Committer>,
-    patcher: Arc<Patcher>,
-    sealer: Arc<Sealer>,
+component! {
+    /// Makes files and names as durable as their policies require.
+    pub(crate) struct Syncs(shared: &Shared, base: &Base, write: &WritePath) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
+        journal: Arc<Journal> = Arc::clone(&shared.journal),
+        handles: Arc<HandleTable> = Arc::clone(&shared.handles),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        following: Arc<FollowedTree> = Arc::clone(&base.following),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        flusher: Arc<Flusher> = Arc::clone(&write.flusher),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+        patcher: Arc<Patcher> = Arc::clone(&write.patcher),
+        sealer: Arc<Sealer> = Arc::clone(&write.sealer),
+    }
 }
 
 impl Syncs {
-    pub fn new(shared: &Shared, base: &Base, write: &WritePath) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            checkpointer: Arc::clone(&shared.checkpointer),
-            journal: Arc::clone(&shared.journal),
-            handles: Arc::clone(&shared.handles),
-            budget: Arc::clone(&base.budget),
-            locks: Arc::clone(&base.locks),
-            following: Arc::clone(&base.following),
-            inodes: Arc::clone(&base.inodes),
-            policies: Arc::clone(&base.policies),
-            flusher: Arc::clone(&write.flusher),
-            committer: Arc::clone(&write.committer),
-            patcher: Arc::clone(&write.patcher),
-            sealer: Arc::clone(&write.sealer),
-        })
-    }
-
     pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
         // Later writes through a duplicate descriptor are left to that descriptor's close.
         self.sync_steps(id, Handle::unflushed, |syncing, changes| {

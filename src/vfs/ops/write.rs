@@ -11,6 +11,7 @@ use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::{LocalStore, Staging};
 use crate::types::FileKind;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::budget::DirtyBudget;
@@ -31,57 +32,36 @@ use crate::vfs::write::backpressure::Backpressure;
 use crate::vfs::write::hash_queue::HashQueue;
 use crate::vfs::write::write_behind::LeafHasher;
 
-/// Applies requests to a file's staging, and keeps its size, times and quotas in step.
-pub(crate) struct FileWriter {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    handles: Arc<HandleTable>,
-    inode_cache: Arc<InodeCache>,
-    bursts: Arc<Bursts>,
-    hash_queue: Arc<HashQueue>,
-    budget: Arc<DirtyBudget>,
-    locks: Arc<FileLocks>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    policies: Arc<Policies>,
-    reader: Arc<ContentReader>,
-    hasher: Arc<LeafHasher>,
-    backpressure: Arc<Backpressure>,
-    restore_points: Arc<PointMaker>,
-}
-
-impl FileWriter {
-    pub fn new(
+component! {
+    /// Applies requests to a file's staging, and keeps its size, times and quotas in step.
+    pub(crate) struct FileWriter(
         shared: &Shared,
         base: &Base,
         write: &WritePath,
         restore_points: &Arc<PointMaker>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            handles: Arc::clone(&shared.handles),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            bursts: Arc::clone(&shared.bursts),
-            hash_queue: Arc::clone(&shared.hash_queue),
-            budget: Arc::clone(&base.budget),
-            locks: Arc::clone(&base.locks),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            policies: Arc::clone(&base.policies),
-            reader: Arc::clone(&base.reader),
-            hasher: Arc::clone(&write.hasher),
-            backpressure: Arc::clone(&write.backpressure),
-            restore_points: Arc::clone(restore_points),
-        })
+    ) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        handles: Arc<HandleTable> = Arc::clone(&shared.handles),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        bursts: Arc<Bursts> = Arc::clone(&shared.bursts),
+        hash_queue: Arc<HashQueue> = Arc::clone(&shared.hash_queue),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        hasher: Arc<LeafHasher> = Arc::clone(&write.hasher),
+        backpressure: Arc<Backpressure> = Arc::clone(&write.backpressure),
+        restore_points: Arc<PointMaker> = Arc::clone(restore_points),
     }
+}
 
+impl FileWriter {
     /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
     /// file size.
     pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {

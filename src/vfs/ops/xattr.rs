@@ -8,6 +8,7 @@ use super::directory_cid::CidCalculator;
 use crate::metadata::{InodeFlags, Namespace, PinState, Principal, TreeCheck};
 use crate::replication::Replicator;
 use crate::runtime::{Clock, Step, User};
+use crate::types::macros::component;
 use crate::types::{Acl, FileKind, Ino, acl};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
@@ -28,36 +29,23 @@ const MAX_VALUE: usize = 65_536;
 /// Longest name (Linux `XATTR_NAME_MAX`).
 const MAX_NAME: usize = 255;
 
-/// Reads and changes extended attributes.
-pub(crate) struct Xattrs {
-    namespace: Arc<Namespace>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    locks: Arc<FileLocks>,
-    access: Arc<WriteAccess>,
-    inodes: Arc<Inodes>,
-    policies: Arc<Policies>,
-    cids: Arc<CidCalculator>,
+component! {
+    /// Reads and changes extended attributes.
+    pub(crate) struct Xattrs(shared: &Shared, base: &Base, cids: &Arc<CidCalculator>) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        access: Arc<WriteAccess> = Arc::clone(&base.access),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        cids: Arc<CidCalculator> = Arc::clone(cids),
+    }
 }
 
 impl Xattrs {
-    pub fn new(shared: &Shared, base: &Base, cids: &Arc<CidCalculator>) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            locks: Arc::clone(&base.locks),
-            access: Arc::clone(&base.access),
-            inodes: Arc::clone(&base.inodes),
-            policies: Arc::clone(&base.policies),
-            cids: Arc::clone(cids),
-        })
-    }
-
     pub fn get_xattr_steps(
         self: &Arc<Self>,
         ino: Ino,

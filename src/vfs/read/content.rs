@@ -16,6 +16,7 @@ use crate::content::{
 use crate::metadata::InodeRecord;
 use crate::replication::{ReplicationError, Replicator, Wanted, Whereabouts};
 use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError};
+use crate::types::macros::component;
 use crate::types::{Cid, Ino, cid};
 use crate::vfs::base::following::FollowedTree;
 use crate::vfs::base::inodes::Inodes;
@@ -70,38 +71,27 @@ fn to_store_error(error: VfsError) -> StoreError {
     }
 }
 
-/// Reads the bytes of files. It changes no file.
-pub(crate) struct ContentReader {
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    options: Arc<VfsOptions>,
-    zeros: Arc<Zeros>,
-    locks: Arc<FileLocks>,
-    following: Arc<FollowedTree>,
-    inodes: Arc<Inodes>,
-    fetch: Arc<DemandFetch>,
-}
-
-impl ContentReader {
-    pub fn new(
+component! {
+    /// Reads the bytes of files. It changes no file.
+    pub(crate) struct ContentReader(
         shared: &Shared,
         locks: &Arc<FileLocks>,
         following: &Arc<FollowedTree>,
         inodes: &Arc<Inodes>,
         fetch: &Arc<DemandFetch>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            options: Arc::clone(&shared.options),
-            zeros: Arc::clone(&shared.zeros),
-            locks: Arc::clone(locks),
-            following: Arc::clone(following),
-            inodes: Arc::clone(inodes),
-            fetch: Arc::clone(fetch),
-        })
+    ) {
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
+        locks: Arc<FileLocks> = Arc::clone(locks),
+        following: Arc<FollowedTree> = Arc::clone(following),
+        inodes: Arc<Inodes> = Arc::clone(inodes),
+        fetch: Arc<DemandFetch> = Arc::clone(fetch),
     }
+}
 
+impl ContentReader {
     pub fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
         self.content_of(record.content, size)
     }

@@ -20,6 +20,7 @@ use crate::replication::{Replicator, Wanted, Whereabouts};
 use crate::runtime::Step;
 use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
+use crate::types::macros::component;
 use crate::vfs::error::VfsError;
 use crate::vfs::shared::Shared;
 
@@ -68,23 +69,17 @@ pub(crate) fn defer(missing: Missing) {
     });
 }
 
-/// Loads blocks, and repeats the work that lacked some.
-pub(crate) struct DemandFetch {
-    /// Lets one request at a time keep fetched blocks in memory when the store is full.
-    keep_blocks_permit: Arc<Semaphore>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
+component! {
+    /// Loads blocks, and repeats the work that lacked some.
+    pub(crate) struct DemandFetch(shared: &Shared) {
+        /// Lets one request at a time keep fetched blocks in memory when the store is full.
+        keep_blocks_permit: Arc<Semaphore> = Arc::new(Semaphore::new(1)),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+    }
 }
 
 impl DemandFetch {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(Self {
-            keep_blocks_permit: Arc::new(Semaphore::new(1)),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-        })
-    }
-
     /// Runs `work`, which reads content, without waiting for a backend. If blocks are missing,
     /// returns a `Wait` that fetches them; the caller then reruns `work` from the start with the
     /// same `fetched`.

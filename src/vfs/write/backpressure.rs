@@ -17,6 +17,7 @@ use crate::metadata::Namespace;
 use crate::replication::Replicator;
 use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::locks::FileLocks;
@@ -59,36 +60,23 @@ struct Round {
     passes: u64,
 }
 
-/// The wait for eviction, which all writers share.
-pub(crate) struct Backpressure {
-    is_waiting: AtomicBool,
-    state: Mutex<State>,
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    nodes: Arc<NodeTable>,
-    commit_queue: Arc<CommitQueue>,
-    budget: Arc<DirtyBudget>,
-    locks: Arc<FileLocks>,
-    committer: Arc<Committer>,
+component! {
+    /// The wait for eviction, which all writers share.
+    pub(crate) struct Backpressure(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
+        is_waiting: AtomicBool = AtomicBool::default(),
+        state: Mutex<State> = Mutex::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        commit_queue: Arc<CommitQueue> = Arc::clone(&shared.commit_queue),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        committer: Arc<Committer> = Arc::clone(committer),
+    }
 }
 
 impl Backpressure {
-    pub fn new(shared: &Shared, base: &Base, committer: &Arc<Committer>) -> Arc<Self> {
-        Arc::new(Self {
-            is_waiting: AtomicBool::default(),
-            state: Mutex::default(),
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            nodes: Arc::clone(&shared.nodes),
-            commit_queue: Arc::clone(&shared.commit_queue),
-            budget: Arc::clone(&base.budget),
-            locks: Arc::clone(&base.locks),
-            committer: Arc::clone(committer),
-        })
-    }
-
     /// Returns whether a write of `bytes` should wait for eviction, and advances that wait.
     fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
         if !self.store.is_short_of_disk(bytes, self.budget.owed_bytes())? {

@@ -30,6 +30,7 @@ use crate::replication::Replicator;
 use crate::runtime::{Step, failpoint};
 use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
 use crate::telemetry;
+use crate::types::macros::component;
 use crate::types::{Block, Checksum, Cid, Ino};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -78,70 +79,43 @@ fn run_committer(weak: &Weak<Committer>) {
     }
 }
 
-/// Commits dirty files, and retries those that fail.
-pub(crate) struct Committer {
-    retries: RetrySchedule,
-    blocked_commits: BlockedCommits,
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    options: Arc<VfsOptions>,
-    zeros: Arc<Zeros>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    directory_cids: Arc<DirectoryCidCache>,
-    captures: Arc<Captures>,
-    hash_queue: Arc<HashQueue>,
-    commit_queue: Arc<CommitQueue>,
-    kernel: Arc<KernelCaches>,
-    budget: Arc<DirtyBudget>,
-    locks: Arc<FileLocks>,
-    inodes: Arc<Inodes>,
-    read_times: Arc<ReadTimes>,
-    policies: Arc<Policies>,
-    fetch: Arc<DemandFetch>,
-    reader: Arc<ContentReader>,
-    builder: Arc<ContentBuilder>,
-    hasher: Arc<LeafHasher>,
-    flusher: Arc<Flusher>,
-}
-
-impl Committer {
-    pub fn new(
+component! {
+    /// Commits dirty files, and retries those that fail.
+    pub(crate) struct Committer(
         shared: &Shared,
         base: &Base,
         builder: &Arc<ContentBuilder>,
         hasher: &Arc<LeafHasher>,
         flusher: &Arc<Flusher>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            retries: RetrySchedule::default(),
-            blocked_commits: BlockedCommits::default(),
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            options: Arc::clone(&shared.options),
-            zeros: Arc::clone(&shared.zeros),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            directory_cids: Arc::clone(&shared.directory_cids),
-            captures: Arc::clone(&shared.captures),
-            hash_queue: Arc::clone(&shared.hash_queue),
-            commit_queue: Arc::clone(&shared.commit_queue),
-            kernel: Arc::clone(&base.kernel),
-            budget: Arc::clone(&base.budget),
-            locks: Arc::clone(&base.locks),
-            inodes: Arc::clone(&base.inodes),
-            read_times: Arc::clone(&base.read_times),
-            policies: Arc::clone(&base.policies),
-            fetch: Arc::clone(&base.fetch),
-            reader: Arc::clone(&base.reader),
-            builder: Arc::clone(builder),
-            hasher: Arc::clone(hasher),
-            flusher: Arc::clone(flusher),
-        })
+    ) {
+        retries: RetrySchedule = RetrySchedule::default(),
+        blocked_commits: BlockedCommits = BlockedCommits::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
+        captures: Arc<Captures> = Arc::clone(&shared.captures),
+        hash_queue: Arc<HashQueue> = Arc::clone(&shared.hash_queue),
+        commit_queue: Arc<CommitQueue> = Arc::clone(&shared.commit_queue),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        fetch: Arc<DemandFetch> = Arc::clone(&base.fetch),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        builder: Arc<ContentBuilder> = Arc::clone(builder),
+        hasher: Arc<LeafHasher> = Arc::clone(hasher),
+        flusher: Arc<Flusher> = Arc::clone(flusher),
     }
+}
 
+impl Committer {
     /// Starts the commit threads, which end when the filesystem is closed or dropped.
     pub fn start(self: &Arc<Self>) -> Result<(), VfsError> {
         let weak = Arc::downgrade(self);

@@ -17,6 +17,7 @@ use super::commit::Committer;
 use super::commit_timer::{CommitIntervals, CommitTimer, TICKS};
 use super::pending::Changes;
 use super::staged::Flusher;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
@@ -46,38 +47,27 @@ pub(crate) struct Uncommitted {
     pub acknowledged: bool,
 }
 
-/// Flushes and commits the files that stay dirty.
-pub(crate) struct IntervalFlush {
-    commit_timer: CommitTimer,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    budget: Arc<DirtyBudget>,
-    policies: Arc<Policies>,
-    flusher: Arc<Flusher>,
-    committer: Arc<Committer>,
-    patcher: Arc<Patcher>,
-}
-
-impl IntervalFlush {
-    pub fn new(
+component! {
+    /// Flushes and commits the files that stay dirty.
+    pub(crate) struct IntervalFlush(
         shared: &Shared,
         base: &Base,
         flusher: &Arc<Flusher>,
         committer: &Arc<Committer>,
         patcher: &Arc<Patcher>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            commit_timer: CommitTimer::default(),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            budget: Arc::clone(&base.budget),
-            policies: Arc::clone(&base.policies),
-            flusher: Arc::clone(flusher),
-            committer: Arc::clone(committer),
-            patcher: Arc::clone(patcher),
-        })
+    ) {
+        commit_timer: CommitTimer = CommitTimer::default(),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        flusher: Arc<Flusher> = Arc::clone(flusher),
+        committer: Arc<Committer> = Arc::clone(committer),
+        patcher: Arc<Patcher> = Arc::clone(patcher),
     }
+}
 
+impl IntervalFlush {
     /// Starts the timer's thread, which ends when the filesystem is closed or dropped.
     pub fn start(self: &Arc<Self>, intervals: CommitIntervals) -> std::io::Result<()> {
         if self.options.read_only {

@@ -14,6 +14,7 @@ use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::LocalStore;
 use crate::telemetry;
+use crate::types::macros::component;
 use crate::types::{BackendId, Block, Cid, Ino, Timestamp};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -45,36 +46,23 @@ pub struct GraftContent {
     pub profile: String,
 }
 
-/// Makes content, but gives it to no inode.
-pub(crate) struct ContentBuilder {
-    hashed_bytes: AtomicU64,
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    zeros: Arc<Zeros>,
-    budget: Arc<DirtyBudget>,
-    policies: Arc<Policies>,
-    fetch: Arc<DemandFetch>,
+component! {
+    /// Makes content, but gives it to no inode.
+    pub(crate) struct ContentBuilder(shared: &Shared, base: &Base) {
+        hashed_bytes: AtomicU64 = AtomicU64::default(),
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        fetch: Arc<DemandFetch> = Arc::clone(&base.fetch),
+    }
 }
 
 impl ContentBuilder {
-    pub fn new(shared: &Shared, base: &Base) -> Arc<Self> {
-        Arc::new(Self {
-            hashed_bytes: AtomicU64::default(),
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            zeros: Arc::clone(&shared.zeros),
-            budget: Arc::clone(&base.budget),
-            policies: Arc::clone(&base.policies),
-            fetch: Arc::clone(&base.fetch),
-        })
-    }
-
     /// Returns the commit of a changed file, and its new blocks apart from the changed leaves.
     pub fn changed_nodes(
         &self,

@@ -16,6 +16,7 @@ use crate::metadata::{Chain, EventKind, InodeRecord, MetadataError, Namespace, S
 use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, Staging, StoreError};
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, SegmentId};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -27,47 +28,31 @@ use crate::vfs::node::NodeTable;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
 
-/// Replays, adopts and rolls back the files that a crash has left uncommitted.
-pub(crate) struct CrashRecovery {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    checkpointer: Arc<Checkpointer>,
-    nodes: Arc<NodeTable>,
-    inode_cache: Arc<InodeCache>,
-    stranded: Arc<StrandedFiles>,
-    kernel: Arc<KernelCaches>,
-    budget: Arc<DirtyBudget>,
-    inodes: Arc<Inodes>,
-    reader: Arc<ContentReader>,
-    flusher: Arc<Flusher>,
-    committer: Arc<Committer>,
-}
-
-impl CrashRecovery {
-    pub fn new(
+component! {
+    /// Replays, adopts and rolls back the files that a crash has left uncommitted.
+    pub(crate) struct CrashRecovery(
         shared: &Shared,
         base: &Base,
         flusher: &Arc<Flusher>,
         committer: &Arc<Committer>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            checkpointer: Arc::clone(&shared.checkpointer),
-            nodes: Arc::clone(&shared.nodes),
-            inode_cache: Arc::clone(&shared.inode_cache),
-            stranded: Arc::clone(&shared.stranded),
-            kernel: Arc::clone(&base.kernel),
-            budget: Arc::clone(&base.budget),
-            inodes: Arc::clone(&base.inodes),
-            reader: Arc::clone(&base.reader),
-            flusher: Arc::clone(flusher),
-            committer: Arc::clone(committer),
-        })
+    ) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
+        stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
+        kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        flusher: Arc<Flusher> = Arc::clone(flusher),
+        committer: Arc<Committer> = Arc::clone(committer),
     }
+}
 
+impl CrashRecovery {
     /// Stages every chain that has saved patches. Needs no backend, and can be repeated after a crash.
     pub fn replay_patches(&self) -> Result<(), VfsError> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;

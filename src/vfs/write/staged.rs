@@ -9,6 +9,7 @@ use super::hash_queue::HashQueue;
 use crate::metadata::{Namespace, StagedRecord};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, StagedPages, Staging};
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::VfsError;
@@ -16,24 +17,17 @@ use crate::vfs::handle::Handle;
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::shared::Shared;
 
-/// Flushes staged data and the metadata to the local disk.
-pub(crate) struct Flusher {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    hash_queue: Arc<HashQueue>,
-    locks: Arc<FileLocks>,
+component! {
+    /// Flushes staged data and the metadata to the local disk.
+    pub(crate) struct Flusher(shared: &Shared, base: &Base) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        hash_queue: Arc<HashQueue> = Arc::clone(&shared.hash_queue),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+    }
 }
 
 impl Flusher {
-    pub fn new(shared: &Shared, base: &Base) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            hash_queue: Arc::clone(&shared.hash_queue),
-            locks: Arc::clone(&base.locks),
-        })
-    }
-
     /// Makes the staging file durable. `stat` and `open` do not wait for it.
     pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
         self.locks.mark_busy(node, state);

@@ -21,6 +21,7 @@ use crate::content::{Link, Zeros, encode_leaves};
 use crate::replication::{Level, Policy, Replicator, WaitOn};
 use crate::runtime::buffers::Buffer;
 use crate::store::{LeafReader, Staging};
+use crate::types::macros::component;
 use crate::types::{Checksum, SegmentId, sha256};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -54,30 +55,20 @@ pub(crate) struct HashedLeaf {
     pub block: Option<Bytes>,
 }
 
-/// Hashes staged leaves, behind a writer or for a commit.
-pub(crate) struct LeafHasher {
-    replicator: Arc<Replicator>,
-    options: Arc<VfsOptions>,
-    zeros: Arc<Zeros>,
-    hash_queue: Arc<HashQueue>,
-    budget: Arc<DirtyBudget>,
-    policies: Arc<Policies>,
-    builder: Arc<ContentBuilder>,
+component! {
+    /// Hashes staged leaves, behind a writer or for a commit.
+    pub(crate) struct LeafHasher(shared: &Shared, base: &Base, builder: &Arc<ContentBuilder>) {
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
+        hash_queue: Arc<HashQueue> = Arc::clone(&shared.hash_queue),
+        budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        builder: Arc<ContentBuilder> = Arc::clone(builder),
+    }
 }
 
 impl LeafHasher {
-    pub fn new(shared: &Shared, base: &Base, builder: &Arc<ContentBuilder>) -> Arc<Self> {
-        Arc::new(Self {
-            replicator: Arc::clone(&shared.replicator),
-            options: Arc::clone(&shared.options),
-            zeros: Arc::clone(&shared.zeros),
-            hash_queue: Arc::clone(&shared.hash_queue),
-            budget: Arc::clone(&base.budget),
-            policies: Arc::clone(&base.policies),
-            builder: Arc::clone(builder),
-        })
-    }
-
     /// Returns how many leaves a thread hashes at once.
     fn hash_batch_len(&self) -> usize {
         let leaf = self.options.profile.chunk_size as usize;

@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use crate::backends::backend::{Capabilities, Presence};
 use crate::backends::error::ErrorKind;
+use crate::types::macros::named_enum;
 
 /// Version of the protocol.
 pub const FORMAT: u32 = 1;
@@ -20,27 +21,17 @@ pub const CAR: &str = "application/vnd.ipld.car";
 /// Media type of a raw block.
 pub const RAW: &str = "application/vnd.ipld.raw";
 
-/// Access level of a token. Each role includes the preceding ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    /// May read blocks, listings and names.
-    Read,
-    /// May also put blocks and names, but not delete them.
-    Write,
-    /// May also delete.
-    Admin,
-}
-
-impl Role {
-    /// Returns the role's name as users write it.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        }
+named_enum! {
+    /// Access level of a token. Each role includes the preceding ones.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Role {
+        /// May read blocks, listings and names.
+        Read = "read",
+        /// May also put blocks and names, but not delete them.
+        Write = "write",
+        /// May also delete.
+        Admin = "admin",
     }
 }
 

@@ -27,6 +27,7 @@ use crate::metadata::records::{
 };
 use crate::metadata::restore_points::deltas::load_deltas;
 use crate::metadata::restore_points::records::{OWNER, each_inode_version};
+use crate::types::macros::component;
 use crate::types::{BackendId, Cid, FileKind, Ino, Name};
 
 /// Inodes and content records held in memory per pass, at about 100 bytes each. A larger volume is
@@ -59,32 +60,24 @@ struct Checker<'c> {
     pass: u64,
 }
 
-/// Checks and repairs the metadata.
-pub(crate) struct Fsck {
-    pub(super) db: Arc<Database>,
-    pub(super) tree: Arc<Tree>,
-    pub(super) entries: Arc<Entries>,
-    pub(super) quota: Arc<QuotaManager>,
-    snapshots: Arc<SnapshotTrees>,
-}
-
-impl Fsck {
-    pub fn new(
+component! {
+    /// Checks and repairs the metadata.
+    pub(crate) struct Fsck(
         db: &Arc<Database>,
         tree: &Arc<Tree>,
         entries: &Arc<Entries>,
         quota: &Arc<QuotaManager>,
         snapshots: &Arc<SnapshotTrees>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            db: Arc::clone(db),
-            tree: Arc::clone(tree),
-            entries: Arc::clone(entries),
-            quota: Arc::clone(quota),
-            snapshots: Arc::clone(snapshots),
-        })
+    ) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        pub(super) tree: Arc<Tree> = Arc::clone(tree),
+        pub(super) entries: Arc<Entries> = Arc::clone(entries),
+        pub(super) quota: Arc<QuotaManager> = Arc::clone(quota),
+        snapshots: Arc<SnapshotTrees> = Arc::clone(snapshots),
     }
+}
 
+impl Fsck {
     /// Checks in one snapshot that entries, link counts, reference counts, indexes and counters are
     /// consistent. Returns the number of problems found or, with `repair`, repaired.
     ///

@@ -12,6 +12,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, decode};
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// Maximum number of chains cached during a count. The cache is cleared when full.
@@ -100,17 +101,15 @@ pub(super) fn usage_key(ino: Ino) -> Vec<u8> {
     keys::number(keys::USAGE, ino.0)
 }
 
-/// Sets, counts and reports directory quotas.
-pub(crate) struct QuotaManager {
-    pub(super) db: Arc<Database>,
-    pub(super) tree: Arc<Tree>,
+component! {
+    /// Sets, counts and reports directory quotas.
+    pub(crate) struct QuotaManager(db: &Arc<Database>, tree: &Arc<Tree>) {
+        pub(super) db: Arc<Database> = Arc::clone(db),
+        pub(super) tree: Arc<Tree> = Arc::clone(tree),
+    }
 }
 
 impl QuotaManager {
-    pub fn new(db: &Arc<Database>, tree: &Arc<Tree>) -> Arc<Self> {
-        Arc::new(Self { db: Arc::clone(db), tree: Arc::clone(tree) })
-    }
-
     /// Loads the quotas, and recounts them if a crash interrupted a count.
     pub fn open_quotas(&self) -> Result<(), MetadataError> {
         let mut rows = Vec::new();

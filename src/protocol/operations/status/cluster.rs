@@ -5,27 +5,20 @@ use utoipa::ToSchema;
 
 use super::report::VolumeState;
 use crate::protocol::request::request;
+use crate::types::macros::named_enum;
 
-/// What a node may do in its cluster.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum ClusterRole {
-    /// A worker that is preferred in elections.
-    Master,
-    /// Stores journal records, serves blocks to its peers and can be elected.
-    #[default]
-    Worker,
-    /// Only reads.
-    Leecher,
-}
-
-impl ClusterRole {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Master => "master",
-            Self::Worker => "worker",
-            Self::Leecher => "leecher",
-        }
+named_enum! {
+    /// What a node may do in its cluster.
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub(crate) enum ClusterRole {
+        /// A worker that is preferred in elections.
+        Master = "master",
+        /// Stores journal records, serves blocks to its peers and can be elected.
+        #[default]
+        Worker = "worker",
+        /// Only reads.
+        Leecher = "leecher",
     }
 }
 
@@ -39,31 +32,22 @@ impl std::str::FromStr for ClusterRole {
     }
 }
 
-/// What a node is doing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum NodeState {
-    /// It accepts writes.
-    Leader,
-    /// It applies the leader's changes.
-    Follower,
-    /// It was the leader, and waits to be elected again or for another leader's first checkpoint.
-    Standby,
-    /// It holds a lease, but did not respond to the node that was asked.
-    Unreachable,
-    /// It holds no lease.
-    Down,
-}
-
-impl NodeState {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Follower => "follower",
-            Self::Standby => "standby",
-            Self::Unreachable => "unreachable",
-            Self::Down => "down",
-        }
+named_enum! {
+    /// What a node is doing.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub(crate) enum NodeState {
+        /// It accepts writes.
+        Leader = "leader",
+        /// It applies the leader's changes.
+        Follower = "follower",
+        /// It was the leader, and waits to be elected again or for another leader's first
+        /// checkpoint.
+        Standby = "standby",
+        /// It holds a lease, but did not respond to the node that was asked.
+        Unreachable = "unreachable",
+        /// It holds no lease.
+        Down = "down",
     }
 }
 

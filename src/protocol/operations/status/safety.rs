@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 use super::report::{Health, Status, VolumeState};
 use crate::protocol::operations::backup::BackupRecord;
 use crate::types::input::duration::format_duration;
+use crate::types::macros::named_enum;
 
 /// The full response of `cairn status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -195,56 +196,40 @@ pub struct Condition {
     pub detail: String,
 }
 
-/// The kinds of [`Condition`], the most serious first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum ConditionKind {
-    /// This mount has lost ownership and accepts no writes.
-    Fenced,
-    /// Two copies of the volume have diverged.
-    Conflict,
-    /// Some files have no good copy in a reachable location.
-    UnreadableFiles,
-    /// No backend has a checkpoint with all acknowledged changes.
-    CheckpointNotReplicated,
-    /// Some files have no trusted replica outside the volume's own disk.
-    LocalOnlyFiles,
-    /// Syncs at `LOCAL_DURABILITY` wait for the next checkpoint.
-    LocalSyncs,
-    /// Changes to open files remain uncommitted long after `commit.replicate_open_s`.
-    OpenFilesOverdue,
-    /// A backend has newer changes, which the next mount fast-forwards to. Or a follower or a
-    /// cluster's node is not receiving the writer's changes.
-    Behind,
-    /// A backend has just reconnected and has not been compared with the volume yet, or a new one
-    /// has no checkpoint yet.
-    BackendUnchecked,
-    /// A recovery could not start from a backend, and the repair has failed.
-    RecoveryCheckFailed,
-    /// The blocks of some recovered files have not been looked for yet.
-    RecoveryUnverified,
+named_enum! {
+    /// The kinds of [`Condition`], the most serious first.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[non_exhaustive]
+    pub enum ConditionKind {
+        /// This mount has lost ownership and accepts no writes.
+        Fenced = "fenced",
+        /// Two copies of the volume have diverged.
+        Conflict = "conflict",
+        /// Some files have no good copy in a reachable location.
+        UnreadableFiles = "unreadable_files",
+        /// No backend has a checkpoint with all acknowledged changes.
+        CheckpointNotReplicated = "checkpoint_not_replicated",
+        /// Some files have no trusted replica outside the volume's own disk.
+        LocalOnlyFiles = "local_only_files",
+        /// Syncs at `LOCAL_DURABILITY` wait for the next checkpoint.
+        LocalSyncs = "local_syncs",
+        /// Changes to open files remain uncommitted long after `commit.replicate_open_s`.
+        OpenFilesOverdue = "open_files_overdue",
+        /// A backend has newer changes, which the next mount fast-forwards to. Or a follower or a
+        /// cluster's node is not receiving the writer's changes.
+        Behind = "behind",
+        /// A backend has just reconnected and has not been compared with the volume yet, or a new
+        /// one has no checkpoint yet.
+        BackendUnchecked = "backend_unchecked",
+        /// A recovery could not start from a backend, and the repair has failed.
+        RecoveryCheckFailed = "recovery_check_failed",
+        /// The blocks of some recovered files have not been looked for yet.
+        RecoveryUnverified = "recovery_unverified",
+    }
 }
 
 impl ConditionKind {
-    /// Returns the name used in JSON, which is also the subject of the condition's alarm.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Fenced => "fenced",
-            Self::Conflict => "conflict",
-            Self::UnreadableFiles => "unreadable_files",
-            Self::CheckpointNotReplicated => "checkpoint_not_replicated",
-            Self::LocalOnlyFiles => "local_only_files",
-            Self::LocalSyncs => "local_syncs",
-            Self::OpenFilesOverdue => "open_files_overdue",
-            Self::Behind => "behind",
-            Self::BackendUnchecked => "backend_unchecked",
-            Self::RecoveryCheckFailed => "recovery_check_failed",
-            Self::RecoveryUnverified => "recovery_unverified",
-        }
-    }
-
     /// Returns the best state that a volume with this condition can have.
     #[must_use]
     pub fn state(self) -> VolumeState {

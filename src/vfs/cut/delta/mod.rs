@@ -15,6 +15,7 @@ use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::{BaseReader, LocalStore};
 use crate::types::Cid;
+use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::policies::Policies;
@@ -41,35 +42,19 @@ fn base_leaf(
     Ok(bytes)
 }
 
-/// Stores and rebuilds the versions that are kept as deltas.
-pub(crate) struct Deltas {
-    namespace: Arc<Namespace>,
-    store: Arc<LocalStore>,
-    replicator: Arc<Replicator>,
-    clock: Arc<dyn Clock>,
-    options: Arc<VfsOptions>,
-    nodes: Arc<NodeTable>,
-    inodes: Arc<Inodes>,
-    policies: Arc<Policies>,
-    fetch: Arc<DemandFetch>,
-    reader: Arc<ContentReader>,
-    builder: Arc<ContentBuilder>,
-}
-
-impl Deltas {
-    pub fn new(shared: &Shared, base: &Base, write: &WritePath) -> Arc<Self> {
-        Arc::new(Self {
-            namespace: Arc::clone(&shared.namespace),
-            store: Arc::clone(&shared.store),
-            replicator: Arc::clone(&shared.replicator),
-            clock: Arc::clone(&shared.clock),
-            options: Arc::clone(&shared.options),
-            nodes: Arc::clone(&shared.nodes),
-            inodes: Arc::clone(&base.inodes),
-            policies: Arc::clone(&base.policies),
-            fetch: Arc::clone(&base.fetch),
-            reader: Arc::clone(&base.reader),
-            builder: Arc::clone(&write.builder),
-        })
+component! {
+    /// Stores and rebuilds the versions that are kept as deltas.
+    pub(crate) struct Deltas(shared: &Shared, base: &Base, write: &WritePath) {
+        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        fetch: Arc<DemandFetch> = Arc::clone(&base.fetch),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
     }
 }
