@@ -8,7 +8,6 @@
 //! rows are added to the same transaction. Counters are therefore exact after a crash, and no
 //! change can fall between a checkpoint's snapshot and its marks.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,6 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use super::catalog::coverage::{Coverage, TrustedSince};
 use super::catalog::policy_set::KeepStrictest;
 use super::catalog::stats::{Stats, StatsDelta};
+use super::engine::scan::Scan;
 use super::engine::traits::{Commit, Engine, Transaction};
 use super::error::MetadataError;
 use super::journal::tracker::{JournalEffects, Tracker};
@@ -126,22 +126,12 @@ impl Tx<'_> {
         &self,
         prefix: &[u8],
     ) -> Result<Option<Vec<u8>>, MetadataError> {
-        let mut first = None;
-        self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, _| {
-            first = Some(key.to_vec());
-            ControlFlow::Break(())
-        })?;
-        Ok(first)
+        Ok(self.inner.key_page(prefix, &keys::end_of(prefix), 1)?.pop())
     }
 
     /// Returns all rows whose keys start with `prefix`.
     pub(super) fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
-        let mut rows = Vec::new();
-        self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        })?;
-        Ok(rows)
+        self.inner.below(prefix)
     }
 }
 

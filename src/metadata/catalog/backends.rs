@@ -1,11 +1,11 @@
 //! The stored state of each backend, and the pause flag of the replication queue.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::coverage::TrustedSince;
 use super::notes::Note;
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -20,12 +20,11 @@ fn key(id: &BackendId) -> Vec<u8> {
 /// Returns the `trusted_since` time of each backend. Rows that do not decode are skipped.
 pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince, MetadataError> {
     let mut since = TrustedSince::new();
-    reader.scan(&[keys::BACKEND], &[keys::BACKEND + 1], &mut |key, value| {
+    reader.each(&[keys::BACKEND], |key, value| {
         let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
         if let (Some(id), Ok(record)) = (id, decode::<BackendRecord>(key, value)) {
             since.insert(id, record.trusted_since);
         }
-        ControlFlow::Continue(())
     })?;
     Ok(since)
 }
@@ -60,13 +59,7 @@ component! {
 
 impl BackendRows {
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>, MetadataError> {
-        let mut rows = Vec::new();
-        let start = [keys::BACKEND];
-        let end = [keys::BACKEND + 1];
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        })?;
+        let rows = self.db.engine.snapshot()?.below(&[keys::BACKEND])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
             let id = id.ok_or_else(|| damaged(key, "the key has no backend ID"))?;

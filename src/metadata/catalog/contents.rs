@@ -7,6 +7,7 @@ use super::backends::BackendRows;
 use super::notes::Notes;
 use super::policy_set::merge_policies;
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::journal::chain::Chain;
@@ -461,21 +462,10 @@ impl Catalog {
         &self,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
-        let mut outcome = Ok(());
-        let row = |key: &[u8], value: &[u8]| {
+        self.db.engine.snapshot()?.try_scan(&[keys::CONTENT], &[keys::CONTENT + 1], |key, value| {
             let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
-            Ok::<_, MetadataError>((cid, decode::<ContentRecord>(key, value)?))
-        };
-        let start = [keys::CONTENT];
-        let end = [keys::CONTENT + 1];
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| match row(key, value) {
-            Ok((cid, record)) => visit(&cid, &record),
-            Err(error) => {
-                outcome = Err(error);
-                ControlFlow::Break(())
-            }
-        })?;
-        outcome
+            Ok(visit(&cid, &decode(key, value)?))
+        })
     }
 
     /// Drops the local replica of each of `roots` that is unreferenced when the transaction reads

@@ -1,7 +1,6 @@
 //! Loads, saves and queries the coverage table of a volume.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +9,7 @@ use super::contents::Catalog;
 use super::coverage::{Coverage, FileCoverage, Holders, Tally};
 use super::notes::Note;
 use super::stats::Stats;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, decode, encode};
@@ -83,14 +83,13 @@ impl Catalog {
         let snapshot = self.db.engine.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut coverage = Coverage::default();
-        snapshot.scan(&[keys::CONTENT], &[keys::CONTENT + 1], &mut |key, value| {
+        snapshot.each(&[keys::CONTENT], |key, value| {
             // A damaged row must not prevent the open: `fsck` reports and repairs it.
             if let Ok(record) = decode::<ContentRecord>(key, value)
                 && record.refs > 0
             {
                 coverage.count(&record, &since, 1);
             }
-            ControlFlow::Continue(())
         })?;
         Ok(coverage)
     }

@@ -1,8 +1,7 @@
 //! Stored migration jobs.
 
-use std::ops::ControlFlow;
-
 use super::backends::BackendRows;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{MoveRecord, damaged, decode, encode};
@@ -13,13 +12,7 @@ fn key(number: u32) -> Vec<u8> {
 
 impl BackendRows {
     pub fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError> {
-        let mut rows = Vec::new();
-        let start = [keys::MOVE];
-        let end = [keys::MOVE + 1];
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        })?;
+        let rows = self.db.engine.snapshot()?.below(&[keys::MOVE])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;

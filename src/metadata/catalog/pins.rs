@@ -6,7 +6,7 @@ use super::backends;
 use super::contents::Catalog;
 use super::stats::StatsDelta;
 use crate::metadata::database::Tx;
-use crate::metadata::engine::traits::Reader;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
@@ -299,16 +299,6 @@ impl Tx<'_> {
     }
 }
 
-/// Returns at most one page of keys from a range.
-fn key_page(reader: &dyn Reader, start: &[u8], end: &[u8]) -> Result<Vec<Vec<u8>>, MetadataError> {
-    let mut page = Vec::new();
-    reader.scan(start, end, &mut |key, _| {
-        page.push(key.to_vec());
-        if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
-    Ok(page)
-}
-
 impl Catalog {
     /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
     /// with its index key. An empty page marks the end.
@@ -316,7 +306,7 @@ impl Catalog {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
-        let page = key_page(self.db.engine.snapshot()?.as_ref(), &start, &keys::end_of(&first))?;
+        let page = self.db.engine.snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
         let named = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
             None => Err(damaged(&key, "invalid content ID")),
@@ -338,7 +328,6 @@ impl Catalog {
         let mut page = PinPage::default();
         let snapshot = self.db.engine.snapshot()?;
         let reader = snapshot.as_ref();
-        let mut outcome = Ok(());
         let mut last: Option<Vec<u8>> = None;
         let mut examine = |page: &mut PinPage, key: &[u8], value: &[u8]| {
             page.examined += 1;
@@ -361,21 +350,20 @@ impl Catalog {
             if start >= end {
                 continue;
             }
-            reader.scan(&start, &end, &mut |key, value| {
+            reader.try_scan::<MetadataError>(&start, &end, |key, value| {
                 if page.pins.len() >= limit || page.examined >= max_examined {
                     // More rows remain. Resume after the last examined row.
                     page.next.clone_from(&last);
-                    return ControlFlow::Break(());
+                    return Ok(ControlFlow::Break(()));
                 }
                 last = Some(key.to_vec());
-                outcome = examine(&mut page, key, value);
-                if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                examine(&mut page, key, value).map(ControlFlow::Continue)
             })?;
-            if outcome.is_err() || page.next.is_some() {
+            if page.next.is_some() {
                 break;
             }
         }
-        outcome.map(|()| page)
+        Ok(page)
     }
 
     /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
@@ -389,7 +377,7 @@ impl Catalog {
             // changed content records since.
             let mut start = vec![table];
             loop {
-                let page = key_page(self.db.engine.snapshot()?.as_ref(), &start, &[table + 1])?;
+                let page = self.db.engine.snapshot()?.key_page(&start, &[table + 1], PAGE)?;
                 let Some(last) = page.last() else { break };
                 self.db.run(|tx| {
                     page.iter().for_each(|key| tx.inner.delete(key));
@@ -401,7 +389,7 @@ impl Catalog {
         let mut start = vec![keys::CONTENT];
         let mut counted = StatsDelta::default();
         loop {
-            let page = key_page(self.db.engine.snapshot()?.as_ref(), &start, &[keys::CONTENT + 1])?;
+            let page = self.db.engine.snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
             let Some(last) = page.last() else { return Ok(counted) };
             let records = self.db.run(|tx| {
                 let mut records = Vec::new();

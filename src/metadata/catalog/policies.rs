@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
@@ -33,12 +34,7 @@ component! {
 
 impl PolicyRows {
     fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
-        let mut rows = Vec::new();
-        self.db.engine.snapshot()?.scan(&[table], &[table + 1], &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        })?;
-        Ok(rows)
+        self.db.engine.snapshot()?.below(&[table])
     }
 
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError> {
@@ -129,18 +125,8 @@ impl PolicyRows {
         &self,
         visit: &mut dyn FnMut(Ino, &InodeRecord) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
-        let mut outcome = Ok(());
-        self.db.engine.snapshot()?.scan(
-            &[keys::INODE],
-            &[keys::INODE + 1],
-            &mut |key, value| match decode::<InodeRecord>(key, value) {
-                Ok(inode) => visit(Ino(keys::number_in(key).unwrap_or_default()), &inode),
-                Err(error) => {
-                    outcome = Err(error);
-                    ControlFlow::Break(())
-                }
-            },
-        )?;
-        outcome
+        self.db.engine.snapshot()?.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
+            Ok(visit(Ino(keys::number_in(key).unwrap_or_default()), &decode(key, value)?))
+        })
     }
 }

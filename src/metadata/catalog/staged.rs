@@ -1,10 +1,10 @@
 //! Records of files whose data is staged but not yet sealed and committed.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{StagedRecord, damaged, decode, encode};
@@ -96,41 +96,29 @@ impl StagedRows {
     }
 
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>, MetadataError> {
-        let start = [keys::STAGED];
-        let end = [keys::STAGED + 1];
         let mut found = Vec::new();
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+        self.db.engine.snapshot()?.each(&[keys::STAGED], |key, value| {
             if keys::second_number_in(key) == Some(leaf) {
                 found.push((leaf, value.to_vec()));
             }
-            ControlFlow::Continue(())
         })?;
         Ok(found)
     }
 
     pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>, MetadataError> {
-        let start = [keys::STAGED];
-        let end = [keys::STAGED + 1];
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
-        let mut outcome = Ok(());
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
-            let Some(ino) = keys::number_in(key).map(Ino) else { return ControlFlow::Continue(()) };
+        self.db.engine.snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
+            let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
             match (keys::second_number_in(key), records.last_mut()) {
                 (Some(leaf), Some((last, record))) if *last == ino => {
                     record.pages.push((leaf, value.to_vec()));
                 }
                 // Ignore a bitmap that has no record.
                 (Some(_), _) => {}
-                (None, _) => match decode(key, value) {
-                    Ok(record) => records.push((ino, record)),
-                    Err(error) => {
-                        outcome = Err(error);
-                        return ControlFlow::Break(());
-                    }
-                },
+                (None, _) => records.push((ino, decode(key, value)?)),
             }
-            ControlFlow::Continue(())
+            Ok(())
         })?;
-        outcome.map(|()| records)
+        Ok(records)
     }
 }

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::iter::Peekable;
-use std::ops::ControlFlow;
 use std::path::Path;
 
 use super::change::Change;
@@ -17,6 +16,7 @@ use super::tables::Table;
 use crate::metadata::catalog::notes::{Note, NoteRecord};
 use crate::metadata::database::{OpenTransaction, SideEffects, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::journal::chain::Chain;
@@ -364,15 +364,8 @@ impl Loader {
     fn delete_parent_rows(&self) -> Result<(), MetadataError> {
         let mut start = vec![keys::PARENT];
         loop {
-            let mut page = Vec::new();
-            self.db.engine.snapshot()?.scan(&start, &[keys::PARENT + 1], &mut |key, _| {
-                page.push(key.to_vec());
-                if page.len() < DELETE_PAGE {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            })?;
+            let mut page =
+                self.db.engine.snapshot()?.key_page(&start, &[keys::PARENT + 1], DELETE_PAGE)?;
             self.db.run(|tx| {
                 page.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())

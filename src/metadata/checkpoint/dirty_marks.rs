@@ -11,6 +11,7 @@ use super::change::Change;
 use super::tables::Table;
 use crate::metadata::database::Database;
 use crate::metadata::engine::row_buffer::scan_in_batches;
+use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::journal::tracker::JournalCover;
@@ -63,12 +64,8 @@ pub(in crate::metadata) fn change_of(
 
 /// Returns the first epoch at or after `from` that has marks.
 fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>, MetadataError> {
-    let mut found = None;
-    reader.scan(&keys::number(keys::MARK, from), &[keys::MARK + 1], &mut |key, _| {
-        found = keys::number_in(key);
-        ControlFlow::Break(())
-    })?;
-    Ok(found)
+    let first = reader.first(&keys::number(keys::MARK, from), &[keys::MARK + 1])?;
+    Ok(first.and_then(|(key, _)| keys::number_in(key.as_slice())))
 }
 
 /// Returns the epochs that have marks: normally one, plus one per failed checkpoint.
@@ -98,11 +95,7 @@ fn visit_marked(
         let end = keys::end_of(&keys::number(keys::MARK, *epoch));
         let mut start = keys::number(keys::MARK, *epoch);
         loop {
-            let mut page: Vec<Vec<u8>> = Vec::new();
-            reader.scan(&start, &end, &mut |mark, _| {
-                page.push(mark.to_vec());
-                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            let mut page = reader.key_page(&start, &end, PAGE)?;
             for mark in &page {
                 let key =
                     keys::rest_of(mark).ok_or_else(|| damaged(mark, "the key is too short"))?;
@@ -160,21 +153,13 @@ impl DirtyMarks {
         let snapshot = self.db.engine.snapshot()?;
         let mut proceed = true;
         for kind in kinds {
-            let mut outcome = Ok(());
             let start =
                 if kind == keys::XATTR { keys::number(kind, OWNER.0 + 1) } else { vec![kind] };
-            snapshot.scan(&start, &[kind + 1], &mut |key, value| {
-                match change_of(key, Some(value)) {
-                    Ok(change) => proceed = change.is_none_or(|change| visit(change).is_continue()),
-                    Err(error) => outcome = Err(error),
-                }
-                if proceed && outcome.is_ok() {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
+            snapshot.try_scan::<MetadataError>(&start, &[kind + 1], |key, value| {
+                let change = change_of(key, Some(value))?;
+                proceed = change.is_none_or(|change| visit(change).is_continue());
+                Ok(continue_if(proceed))
             })?;
-            outcome?;
             if !proceed {
                 break;
             }
@@ -305,11 +290,7 @@ impl DirtyMarks {
 
     fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<(), MetadataError> {
         loop {
-            let mut page: Vec<Vec<u8>> = Vec::new();
-            self.db.engine.snapshot()?.scan(&start, end, &mut |mark, _| {
-                page.push(mark.to_vec());
-                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            let mut page = self.db.engine.snapshot()?.key_page(&start, end, PAGE)?;
             // Marks of past epochs are never written again, so these deletions cannot conflict.
             self.db.run(|tx| {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
@@ -346,7 +327,6 @@ impl DirtyMarks {
     pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool, MetadataError> {
         let taken = self.db.commit_state.lock().marks_taken;
         let snapshot = self.db.engine.snapshot()?;
-        let mut found = false;
         for epoch in epochs(snapshot.as_ref(), taken)? {
             if until.is_some_and(|token| epoch >= token.epoch) {
                 break;
@@ -354,15 +334,7 @@ impl DirtyMarks {
             for table in [keys::INODE, keys::DENTRY, keys::XATTR] {
                 let marks = keys::number(keys::MARK, epoch);
                 let start = [marks.as_slice(), &keys::number(table, OWNER.0 + 1)].concat();
-                snapshot.scan(
-                    &start,
-                    &[marks.as_slice(), &[table + 1]].concat(),
-                    &mut |_, _| {
-                        found = true;
-                        ControlFlow::Break(())
-                    },
-                )?;
-                if found {
+                if snapshot.first(&start, &[marks.as_slice(), &[table + 1]].concat())?.is_some() {
                     return Ok(true);
                 }
             }

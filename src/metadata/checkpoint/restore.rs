@@ -1,6 +1,5 @@
 //! Loads the rows of a checkpoint into the engine.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::change::Change;
@@ -9,6 +8,7 @@ use crate::metadata::catalog::notes::Notes;
 use crate::metadata::catalog::stats::StatsDelta;
 use crate::metadata::database::{Database, OpenTransaction, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::journal::chains::Chains;
@@ -146,11 +146,7 @@ impl Loader {
     pub(super) fn count_links(&self) -> Result<(), MetadataError> {
         let mut start = vec![keys::DENTRY];
         loop {
-            let mut page = Vec::new();
-            self.db.engine.snapshot()?.scan(&start, &[keys::DENTRY + 1], &mut |key, value| {
-                page.push((key.to_vec(), value.to_vec()));
-                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            let mut page = self.db.engine.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
             self.db.run(|tx| {
                 for (key, value) in &page {
                     let dentry: DentryRecord = decode(key, value)?;

@@ -3,4 +3,5 @@
 pub(super) mod embedded;
 pub(super) mod memory;
 pub(super) mod row_buffer;
+pub(super) mod scan;
 pub(super) mod traits;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::record::EventRecord;
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::{Commit, Engine, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -41,19 +42,10 @@ pub(crate) fn scan_unsealed(
 
 /// Returns the keys of the `count` oldest rows, starting at event `from`.
 fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>, MetadataError> {
-    let mut found = Vec::new();
     if count == 0 {
-        return Ok(found);
+        return Ok(Vec::new());
     }
-    reader.scan(&keys::number(keys::EVENT, from), &[keys::EVENT + 1], &mut |key, _| {
-        found.push(key.to_vec());
-        if (found.len() as u64) < count {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    })?;
-    Ok(found)
+    reader.key_page(&keys::number(keys::EVENT, from), &[keys::EVENT + 1], count as usize)
 }
 
 /// Visits the events numbered `from..to` in a snapshot. There are at most [`MAX_UNSEALED`].
@@ -65,13 +57,9 @@ pub(crate) fn between(
 ) -> Result<(), MetadataError> {
     let start = keys::number(keys::EVENT, from);
     let end = keys::number(keys::EVENT, to);
-    let mut outcome = Ok(());
-    reader.scan(&start, &end, &mut |key, value| {
-        let number = keys::number_in(key).unwrap_or(0);
-        outcome = decode(key, value).and_then(|event| visit(number, event));
-        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    outcome
+    reader.try_scan(&start, &end, |key, value| {
+        visit(keys::number_in(key).unwrap_or(0), decode(key, value)?).map(ControlFlow::Continue)
+    })
 }
 
 component! {
@@ -138,19 +126,10 @@ impl EventRows {
     ) -> Result<(), MetadataError> {
         let snapshot = self.db.engine.snapshot()?;
         let sealed = self.event_numbers().start;
-        let mut outcome = Ok(());
         let start = keys::number(keys::EVENT, from.max(sealed));
-        snapshot.scan(&start, &[keys::EVENT + 1], &mut |key, value| {
-            let number = keys::number_in(key).unwrap_or(0);
-            match decode(key, value) {
-                Ok(event) => visit(number, event),
-                Err(error) => {
-                    outcome = Err(error);
-                    ControlFlow::Break(())
-                }
-            }
-        })?;
-        outcome
+        snapshot.try_scan(&start, &[keys::EVENT + 1], |key, value| {
+            Ok(visit(keys::number_in(key).unwrap_or(0), decode(key, value)?))
+        })
     }
 
     pub fn events_sealed(&self, end: u64) -> Result<(), MetadataError> {
@@ -162,15 +141,8 @@ impl EventRows {
             commit_state.events_sealed = start.max(end);
             start
         };
-        let mut page = Vec::new();
-        self.db.engine.snapshot()?.scan(
-            &keys::number(keys::EVENT, start),
-            &keys::number(keys::EVENT, end),
-            &mut |key, _| {
-                page.push(key.to_vec());
-                ControlFlow::Continue(())
-            },
-        )?;
+        let [first, last] = [start, end].map(|number| keys::number(keys::EVENT, number));
+        let page = self.db.engine.snapshot()?.key_page(&first, &last, usize::MAX)?;
         for keys in page.chunks(PAGE as usize) {
             self.db.run(|tx: &mut Tx<'_>| {
                 keys.iter().for_each(|key| tx.inner.delete(key));

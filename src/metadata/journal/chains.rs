@@ -1,13 +1,13 @@
 //! Reads and writes the rows of patch chains.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::chain::{CHAINS, Chain};
 use crate::metadata::catalog::notes::{Note, Notes};
 use crate::metadata::catalog::staged::StagedRows;
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
@@ -83,11 +83,10 @@ component! {
 impl Chains {
     pub fn open_journal(&self) -> Result<(), MetadataError> {
         let mut rows = Vec::new();
-        self.db.engine.snapshot()?.scan(CHAINS, &keys::end_of(CHAINS), &mut |key, value| {
+        self.db.engine.snapshot()?.each(CHAINS, |key, value| {
             rows.extend(
                 Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
             );
-            ControlFlow::Continue(())
         })?;
         let chains = rows.into_iter().collect::<Result<_, _>>()?;
         let is_covered = self.db.engine.get(&Note::Covered.key())?.is_some();

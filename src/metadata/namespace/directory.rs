@@ -9,6 +9,7 @@ use super::limits::MAX_DEPTH;
 use super::origin::{ATTRIBUTE, Origin};
 use super::xattrs::is_internal;
 use crate::metadata::database::Database;
+use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -44,30 +45,17 @@ pub(super) fn page(
     let start = order_key(ino, after.saturating_add(1));
     let end = keys::end_of(&keys::number(keys::ORDER, ino.0));
     let mut page = DirectoryPage { entries: Vec::new(), last: true };
-    let mut outcome = Ok(());
-    reader.scan(&start, &end, &mut |key, value| {
-        if page.entries.len() == limit {
-            page.last = false;
-            return ControlFlow::Break(());
+    reader.try_scan::<MetadataError>(&start, &end, |key, value| {
+        page.last = page.entries.len() < limit;
+        if page.last {
+            let cookie = keys::second_number_in(key);
+            let cookie = cookie.ok_or_else(|| damaged(key, "the key is too short"))?;
+            let row: OrderRecord = decode(key, value)?;
+            page.entries.push((row.name, DentryRecord { ino: row.ino, kind: row.kind, cookie }));
         }
-        let cookie = keys::second_number_in(key);
-        match (cookie, decode::<OrderRecord>(key, value)) {
-            (Some(cookie), Ok(row)) => {
-                let dentry = DentryRecord { ino: row.ino, kind: row.kind, cookie };
-                page.entries.push((row.name, dentry));
-                ControlFlow::Continue(())
-            }
-            (None, _) => {
-                outcome = Err(damaged(key, "the key is too short"));
-                ControlFlow::Break(())
-            }
-            (_, Err(error)) => {
-                outcome = Err(error);
-                ControlFlow::Break(())
-            }
-        }
+        Ok(continue_if(page.last))
     })?;
-    outcome.map(|()| page)
+    Ok(page)
 }
 
 component! {
@@ -103,9 +91,8 @@ impl Tree {
         }
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = vec![];
-        self.db.engine.snapshot()?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
+        self.db.engine.snapshot()?.each(&prefix, |key, _| {
             parents.extend(keys::second_number_in(key).map(Ino));
-            ControlFlow::Continue(())
         })?;
         Ok(parents)
     }
@@ -140,20 +127,14 @@ impl Tree {
             }
             let prefix = keys::number(keys::DENTRY, inode.parent.0);
             let mut found = None;
-            snapshot.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| match decode::<
-                DentryRecord,
-            >(
-                key, value
-            ) {
-                Ok(dentry) if dentry.ino == at => {
+            snapshot.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
+                if decode::<DentryRecord>(key, value).is_ok_and(|dentry| dentry.ino == at) {
                     found = keys::rest_of(key).map(<[u8]>::to_vec);
-                    ControlFlow::Break(())
+                    return ControlFlow::Break(());
                 }
-                _ if left == 0 => ControlFlow::Break(()),
-                _ => {
-                    left -= 1;
-                    ControlFlow::Continue(())
-                }
+                let has_budget = left > 0;
+                left = left.saturating_sub(1);
+                continue_if(has_budget)
             })?;
             let Some(name) = found else { return Ok(None) };
             parts.push(name);
@@ -277,11 +258,8 @@ impl Tree {
 
     pub fn orphans(&self) -> Result<Vec<Ino>, MetadataError> {
         let mut orphans = Vec::new();
-        let start = [keys::ORPHAN];
-        let end = [keys::ORPHAN + 1];
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, _| {
+        self.db.engine.snapshot()?.each(&[keys::ORPHAN], |key, _| {
             orphans.extend(keys::number_in(key).map(Ino));
-            ControlFlow::Continue(())
         })?;
         Ok(orphans)
     }
@@ -306,11 +284,10 @@ impl Tree {
     pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let mut names = Vec::new();
-        self.views.snapshot_with(ino)?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
+        self.views.snapshot_with(ino)?.each(&prefix, |key, _| {
             if !is_internal(&key[9..]) {
                 names.push(key[9..].to_vec());
             }
-            ControlFlow::Continue(())
         })?;
         Ok(names)
     }

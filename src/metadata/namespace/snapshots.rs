@@ -7,7 +7,6 @@
 //! While a snapshot is being created or removed, its name starts with a dot. Such leftovers from a
 //! crash are deleted before the next snapshot is created or removed.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -21,6 +20,7 @@ use super::tree_copy::{
 };
 use super::view::TreeView;
 use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
@@ -324,11 +324,7 @@ impl SnapshotTrees {
         let mut start = first(snapshot);
         let end = first(snapshot + 1);
         loop {
-            let mut page: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-            self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
-                page.push((key.to_vec(), value.to_vec()));
-                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            let mut page = self.db.engine.snapshot()?.page(&start, &end, PAGE)?;
             self.db.run(|tx| {
                 for (key, value) in &page {
                     // A damaged inode row leaks its content reference, which `check` recounts.

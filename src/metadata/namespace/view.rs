@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use super::limits::MAX_DEPTH;
 use super::quota::records::XATTR as QUOTA_XATTR;
 use super::xattrs;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -136,11 +137,7 @@ impl<'n> TreeView<'n> {
     ) -> Result<Vec<(Name, DentryRecord)>, MetadataError> {
         let prefix = keys::number(keys::DENTRY, directory.0);
         let start = [prefix.as_slice(), after.map_or(&[][..], Name::as_bytes), &[0]].concat();
-        let mut rows = Vec::new();
-        self.rows.scan(&start, &keys::end_of(&prefix), &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            if rows.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
+        let rows = self.rows.page(&start, &keys::end_of(&prefix), PAGE)?;
         let entry = |(key, value): (Vec<u8>, Vec<u8>)| {
             let name = Name::new(&key[prefix.len()..]).map_err(|e| damaged(&key, e.to_string()))?;
             Ok((name, decode(&key, &value)?))

@@ -1,8 +1,7 @@
 //! Sets and removes extended attributes.
 
-use std::ops::ControlFlow;
-
 use super::inodes::InodeEditor;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -21,11 +20,10 @@ pub(super) fn all_of(
 ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
     let prefix = keys::number(keys::XATTR, ino.0);
     let mut all = Vec::new();
-    reader.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
+    reader.each(&prefix, |key, value| {
         if !is_internal(&key[9..]) {
             all.push((key[9..].to_vec(), value.to_vec()));
         }
-        ControlFlow::Continue(())
     })?;
     Ok(all)
 }

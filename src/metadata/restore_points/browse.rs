@@ -14,6 +14,7 @@ use super::browsing::{BY_TIME_FOLDER, Browsing, ShownPoint};
 use super::reader::PointReader;
 use super::records::{Points, RestorePoint};
 use crate::metadata::database::Database;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -119,18 +120,10 @@ impl Reader for BrowsingReader<'_> {
             return if ino.lists_points() { Ok(()) } else { Err(MetadataError::NotFound) };
         };
         let live = ino.in_snapshot(0);
-        let mut outcome = Ok(());
         let end = keys::end_of(&keys::number(start[0], live.0));
-        point.scan(&with_ino(start, live), &end, &mut |key, value| {
-            translated(key, value, slot, folder).map_or_else(
-                |error| {
-                    outcome = Err(error);
-                    ControlFlow::Break(())
-                },
-                |value| visit(&with_ino(key, ino), &value),
-            )
-        })?;
-        outcome
+        point.try_scan(&with_ino(start, live), &end, |key, value| {
+            Ok(visit(&with_ino(key, ino), &translated(key, value, slot, folder)?))
+        })
     }
 }
 

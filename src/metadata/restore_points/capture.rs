@@ -1,10 +1,9 @@
 //! Stores the previous value of each row that a transaction is the first to change since the newest
 //! restore point.
 
-use std::ops::ControlFlow;
-
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
 use crate::metadata::database::Tx;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 
@@ -56,11 +55,6 @@ impl Tx<'_> {
             return Ok(false);
         };
         let RestorePoint { number, .. } = *pinned;
-        let mut has_version = false;
-        self.inner.scan(&VersionKey { number, ..key }.encode(), &key.encode(), &mut |_, _| {
-            has_version = true;
-            ControlFlow::Break(())
-        })?;
-        Ok(!has_version)
+        Ok(self.inner.first(&VersionKey { number, ..key }.encode(), &key.encode())?.is_none())
     }
 }

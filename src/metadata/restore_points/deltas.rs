@@ -6,7 +6,6 @@
 //! base, until a backend has that, and again while a pinned point depends on it.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::ControlFlow;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +14,9 @@ use super::records::{RestorePoint, each_inode_version};
 use super::sweep::Predecessor;
 use crate::metadata::catalog::contents::ContentCommit;
 use crate::metadata::database::Tx;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
-use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode};
 use crate::types::{Cid, Ino, Timestamp};
 
@@ -57,10 +56,9 @@ pub(crate) fn load_deltas(
     reader: &dyn Reader,
 ) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
     let mut rows = Vec::new();
-    reader.scan(DELTAS, &keys::end_of(DELTAS), &mut |key, value| {
+    reader.each(DELTAS, |key, value| {
         let root = Cid::try_from(&key[DELTAS.len()..]).map_err(|e| damaged(key, e.to_string()));
         rows.push(root.and_then(|root| Ok((root, decode(key, value)?))));
-        ControlFlow::Continue(())
     })?;
     rows.into_iter().collect()
 }

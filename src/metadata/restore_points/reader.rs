@@ -3,6 +3,7 @@
 use std::ops::{ControlFlow, Deref};
 
 use super::records::{VERSIONS, Version, VersionKey, versioned_ino};
+use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -25,38 +26,30 @@ pub(crate) struct PointReader<R> {
 impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
     /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
     fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>, MetadataError> {
-        let (mut page, mut outcome) = (Vec::<EarlierRow>::new(), Ok(()));
-        let (from, to) = ([VERSIONS, start].concat(), [VERSIONS, end].concat());
-        self.rows.scan(&from, &to, &mut |encoded, value| {
-            outcome = VersionKey::decode(encoded).and_then(|key| {
-                let is_known = page.last().is_some_and(|(row, _)| row == key.row);
-                if key.number >= self.number && key.row >= start && !is_known {
-                    let row = Version::decode(encoded, value)?.row;
-                    page.push((key.row.to_vec(), row.map(<[u8]>::to_vec)));
-                }
-                Ok(())
-            });
-            let proceed = outcome.is_ok() && page.len() < PAGE;
-            if proceed { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        let mut page = Vec::<EarlierRow>::new();
+        let [from, to] = [start, end].map(|key| [VERSIONS, key].concat());
+        self.rows.try_scan::<MetadataError>(&from, &to, |encoded, value| {
+            let key = VersionKey::decode(encoded)?;
+            let is_known = page.last().is_some_and(|(row, _)| row == key.row);
+            if key.number >= self.number && key.row >= start && !is_known {
+                let row = Version::decode(encoded, value)?.row;
+                page.push((key.row.to_vec(), row.map(<[u8]>::to_vec)));
+            }
+            Ok(continue_if(page.len() < PAGE))
         })?;
-        outcome.map(|()| page)
+        Ok(page)
     }
 }
 
 impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        let mut first = None;
-        if versioned_ino(row).is_some() {
-            let [start, end] = [self.number, u64::MAX].map(|number| VersionKey { row, number });
-            self.rows.scan(&start.encode(), &end.encode(), &mut |_, value| {
-                first = Some(value.to_vec());
-                ControlFlow::Break(())
-            })?;
+        let [start, end] = [self.number, u64::MAX].map(|number| VersionKey { row, number });
+        if versioned_ino(row).is_some()
+            && let Some((_, value)) = self.rows.first(&start.encode(), &end.encode())?
+        {
+            return Ok(Version::decode(row, &value)?.row.map(<[u8]>::to_vec));
         }
-        match first {
-            Some(value) => Ok(Version::decode(row, &value)?.row.map(<[u8]>::to_vec)),
-            None => self.rows.get(row),
-        }
+        self.rows.get(row)
     }
 
     /// The range must lie within the entries or the attributes of one inode.

@@ -3,11 +3,10 @@
 //! They are stored as extended attributes of inode 0, which does not exist, so that checkpoints
 //! include them without a new table.
 
-use std::ops::ControlFlow;
-
 use serde::{Deserialize, Serialize};
 
 use super::clock::MountedClock;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -118,9 +117,8 @@ impl Points {
     pub fn load(reader: &dyn Reader) -> Result<Self, MetadataError> {
         let last = reader.get(LAST_NUMBER)?.map(|value| decode(LAST_NUMBER, &value)).transpose()?;
         let mut all = Vec::new();
-        reader.scan(POINTS, &keys::end_of(POINTS), &mut |key, value| {
+        reader.each(POINTS, |key, value| {
             all.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
-            ControlFlow::Continue(())
         })?;
         let mut all: Vec<RestorePoint> = all.into_iter().collect::<Result<_, _>>()?;
         // Release 00105881 records no ends.
@@ -232,11 +230,7 @@ pub(crate) fn each_inode_version<E: From<MetadataError>>(
     reader: &dyn Reader,
     visit: &mut dyn FnMut(VersionKey<'_>, Version<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (start, mut outcome) = ([VERSIONS, &[keys::INODE]].concat(), Ok(()));
-    reader.scan(&start, &keys::end_of(&start), &mut |key, value| {
-        let decoded = VersionKey::decode(key).and_then(|k| Ok((k, Version::decode(key, value)?)));
-        outcome = decoded.map_err(E::from).and_then(|(key, version)| visit(key, version));
-        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    outcome
+    reader.try_each(&[VERSIONS, &[keys::INODE]].concat(), |key, value| {
+        visit(VersionKey::decode(key)?, Version::decode(key, value)?)
+    })
 }

@@ -3,12 +3,12 @@
 //! Also finds the directory entries that were removed or replaced after a restore point. It reads only
 //! their versions, so the cost follows the changes and not the size of the tree.
 
-use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use super::manage::RestorePoints;
 use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
 use crate::metadata::database::Tx;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
@@ -103,11 +103,7 @@ impl RestorePoints {
         let mut start = VERSIONS.to_vec();
         let mut predecessor = Predecessor::default();
         while !is_cancelled() {
-            let mut page: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-            self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
-                page.push((key.to_vec(), value.to_vec()));
-                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            let page = self.db.engine.snapshot()?.page(&start, &end, PAGE)?;
             let mut unsettled = Vec::new();
             for (encoded, value) in &page {
                 let key = VersionKey::decode(encoded)?;
@@ -173,15 +169,7 @@ impl RestorePoints {
         let mut start = [VERSIONS, table.as_slice()].concat();
         let end = keys::end_of(&start);
         loop {
-            let mut page = Vec::new();
-            rows.scan(&start, &end, &mut |key, value| {
-                page.push((key.to_vec(), value.to_vec()));
-                if page.len() < FORMER_ENTRIES {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            })?;
+            let mut page = rows.page(&start, &end, FORMER_ENTRIES)?;
             for (key, value) in &page {
                 let VersionKey { row, number } = VersionKey::decode(key)?;
                 let earlier = points.all.partition_point(|point| point.number <= number);

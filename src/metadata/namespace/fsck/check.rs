@@ -1,7 +1,6 @@
 //! Checks that directory entries, inodes, content records, indexes and counters are consistent.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::problem::Problem;
@@ -11,6 +10,7 @@ use crate::metadata::catalog::pins::PinOrder;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::catalog::{backends, pins};
 use crate::metadata::database::Database;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -177,12 +177,7 @@ impl Checker<'_> {
         table: u8,
         each: &mut dyn FnMut(&mut Self, &[u8], &[u8]) -> Result<(), MetadataError>,
     ) -> Result<(), MetadataError> {
-        let mut outcome = Ok(());
-        self.reader.scan(&[table], &[table + 1], &mut |key, value| {
-            outcome = each(self, key, value);
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        outcome
+        self.reader.try_each(&[table], |key, value| each(self, key, value))
     }
 
     /// Cross-checks the entries, inodes and content records of the current pass.
@@ -479,12 +474,8 @@ impl Checker<'_> {
             self.report_problem(Problem::Parent { ino, found, said: inode.parent });
             right.parent = found;
         }
-        let mut xattrs = false;
         let prefix = keys::number(keys::XATTR, ino.0);
-        self.reader.scan(&prefix, &keys::end_of(&prefix), &mut |_, _| {
-            xattrs = true;
-            ControlFlow::Break(())
-        })?;
+        let xattrs = self.reader.first(&prefix, &keys::end_of(&prefix))?.is_some();
         if xattrs != inode.has_xattrs {
             self.index(&keys::inode(ino), "inconsistent with the inode's extended attributes");
             right.has_xattrs = xattrs;
@@ -498,10 +489,9 @@ impl Checker<'_> {
     fn parents_of(&self, ino: Ino) -> Result<HashMap<u64, u64>, MetadataError> {
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = HashMap::new();
-        self.reader.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
+        self.reader.each(&prefix, |key, value| {
             let count = decode::<u32>(key, value).unwrap_or(0);
             parents.extend(keys::second_number_in(key).map(|parent| (parent, count.into())));
-            ControlFlow::Continue(())
         })?;
         Ok(parents)
     }

@@ -1,11 +1,11 @@
 //! Applies the repairs that a check collected.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::ControlFlow;
 
 use super::check::Fsck;
 use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -103,16 +103,13 @@ impl Fsck {
             return Ok(());
         }
         let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
-        let start = [keys::DENTRY];
-        let end = [keys::DENTRY + 1];
-        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+        self.db.engine.snapshot()?.each(&[keys::DENTRY], |key, value| {
             if let (Some(parent), Ok(dentry)) =
                 (keys::number_in(key), decode::<DentryRecord>(key, value))
                 && inodes.contains(&dentry.ino)
             {
                 *counts.entry((dentry.ino, parent)).or_default() += 1;
             }
-            ControlFlow::Continue(())
         })?;
         let mut names: HashMap<Ino, u32> = HashMap::new();
         for ((ino, _), count) in &counts {
@@ -179,10 +176,7 @@ impl Fsck {
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut delta = StatsDelta::default();
         let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
-            snapshot.scan(&[table], &[table + 1], &mut |key, value| {
-                add(&mut delta, key, value);
-                ControlFlow::Continue(())
-            })
+            snapshot.each(&[table], |key, value| add(&mut delta, key, value))
         };
         // Damaged rows are not counted; `check` reports them.
         count(keys::INODE, &mut |delta, key, value| {

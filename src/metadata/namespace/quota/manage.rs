@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_chain, getter};
 use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
 use crate::metadata::database::{CommitState, Database};
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::{Commit, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -30,7 +31,7 @@ pub(crate) fn count(
     let get: Getter<'_> = &get;
     let mut known: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
     let mut counts = Counts::new();
-    let mut one = |key: &[u8], value: &[u8]| -> Result<(), MetadataError> {
+    let one = |key: &[u8], value: &[u8]| -> Result<(), MetadataError> {
         // Damaged rows are not counted; `check` reports them.
         let (Some(ino), Ok(inode)) =
             (keys::number_in(key).map(Ino), decode::<InodeRecord>(key, value))
@@ -63,12 +64,8 @@ pub(crate) fn count(
         }
         Ok(())
     };
-    let mut outcome = Ok(());
-    reader.scan(&[keys::INODE], &[keys::INODE + 1], &mut |key, value| {
-        outcome = one(key, value);
-        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    outcome.map(|()| counts)
+    reader.try_each(&[keys::INODE], one)?;
+    Ok(counts)
 }
 
 /// Reads all quota limits from the directories' extended attributes.
@@ -112,15 +109,7 @@ component! {
 impl QuotaManager {
     /// Loads the quotas, and recounts them if a crash interrupted a count.
     pub fn open_quotas(&self) -> Result<(), MetadataError> {
-        let mut rows = Vec::new();
-        self.db.engine.snapshot()?.scan(
-            &[keys::USAGE],
-            &[keys::USAGE + 1],
-            &mut |key, value| {
-                rows.push((key.to_vec(), value.to_vec()));
-                ControlFlow::Continue(())
-            },
-        )?;
+        let rows = self.db.engine.snapshot()?.below(&[keys::USAGE])?;
         let mut again = false;
         let mut found: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
@@ -165,10 +154,7 @@ impl QuotaManager {
             count(reader, &|ino| all.contains_key(&ino))?
         };
         let mut inner = self.db.engine.begin()?;
-        reader.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, _| {
-            inner.delete(key);
-            ControlFlow::Continue(())
-        })?;
+        reader.each(&[keys::USAGE], |key, _| inner.delete(key))?;
         let mut found = HashMap::new();
         for (ino, limits) in all {
             let used = counts.get(&ino).copied().unwrap_or_default();
@@ -344,11 +330,10 @@ pub(crate) type UsageComparison = BTreeMap<Ino, (Option<UsageRecord>, Option<Usa
 /// Counts usage and reads the stored rows from one snapshot, for `check`.
 pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison, MetadataError> {
     let mut compared = UsageComparison::new();
-    reader.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, value| {
+    reader.each(&[keys::USAGE], |key, value| {
         if let Some(ino) = keys::number_in(key) {
             compared.insert(Ino(ino), (None, decode(key, value).ok()));
         }
-        ControlFlow::Continue(())
     })?;
     let all = all_limits(reader)?;
     if all.is_empty() {
