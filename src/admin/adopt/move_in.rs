@@ -17,14 +17,14 @@ use super::folder::{
 };
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::originals::{Originals, find, volume_name};
-use super::protection::{EarlyVerification, await_contents, await_names};
+use super::protection::{await_contents, await_names};
 use super::report::{Findings, Meter, Moved, cannot};
 use super::survey::Survey;
 use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Progress;
 use crate::runtime::failpoint;
-use crate::types::{Cid, FileKind, Ino, counted};
+use crate::types::{FileKind, Ino, counted};
 use crate::volume::Volume;
 use crate::volume::mountpoint::transition::Transition;
 
@@ -280,7 +280,6 @@ impl<'a> Adoption<'a> {
         let spare = || spare_bytes(&volume.dir).map_err(cannot("examine", &volume.dir));
         let mut space = spare()?;
         let mut cursor = 0;
-        let mut verification = EarlyVerification::default();
         loop {
             let mut items = self.ledger.batch(State::Found, &mut cursor, space)?;
             let cost: u64 = items.iter().map(Item::cost).sum();
@@ -302,22 +301,9 @@ impl<'a> Adoption<'a> {
                     self.ledger.forget(item)?;
                 }
                 failpoint::reach("adopt.copied");
-                verification.advance(volume)?;
             }
             self.commit()?;
-            verification.add(self.roots(&items)?);
         }
-    }
-
-    /// Returns the contents of the items' copies.
-    fn roots(&self, items: &[Item]) -> Result<Vec<Cid>, Failure> {
-        let mut roots = Vec::new();
-        for item in items {
-            if let Some(copy) = self.originals.copy_of(item)? {
-                roots.extend(self.volume.namespace.inode(copy).map_err(failed)?.content);
-            }
-        }
-        Ok(roots)
     }
 
     /// Records the names that the copies will have, so that only those are ever discarded.
@@ -381,7 +367,13 @@ impl<'a> Adoption<'a> {
         self.stages.uploaded = self.stages.copied;
         for state in DUPLICATED {
             ledger.each_batch(state, |items| {
-                await_contents(volume, &self.roots(items)?)?;
+                let mut roots = Vec::new();
+                for item in items {
+                    if let Some(copy) = self.originals.copy_of(item)? {
+                        roots.extend(volume.namespace.inode(copy).map_err(failed)?.content);
+                    }
+                }
+                await_contents(volume, &roots)?;
                 self.stages.verified += items.iter().map(Item::bytes).sum::<u64>();
                 self.report();
                 Ok(())

@@ -1,6 +1,6 @@
 //! Waits until a backend could give files back: it has their verified bytes and their names.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use crate::admin::status::summary::Diagnosis;
@@ -16,8 +16,6 @@ use crate::volume::safety::{Assessor, same_disk_backends};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often one content is read back without becoming verified.
 const MAX_VERIFICATIONS: u32 = 3;
-/// Further contents are left to [`await_contents`].
-const MAX_EARLY_CONTENTS: usize = 16_384;
 
 /// Returns whether a backend is reachable, and would survive the loss of the volume's disk.
 fn protects(places: &Places, id: &BackendId) -> bool {
@@ -72,27 +70,6 @@ impl Pending {
             self.verifications += u32::from(asked);
         }
         Ok(false)
-    }
-}
-
-/// Has uploaded contents read back while later files are still copied.
-#[derive(Default)]
-pub(super) struct EarlyVerification(VecDeque<Cid>);
-
-impl EarlyVerification {
-    pub fn add(&mut self, roots: Vec<Cid>) {
-        self.0.extend(roots.into_iter().filter(|root| inline_block(root).is_none()));
-        self.0.truncate(MAX_EARLY_CONTENTS);
-    }
-
-    /// Requests verifications, up to the first content that is still being uploaded.
-    pub fn advance(&mut self, volume: &Volume) -> Result<(), Failure> {
-        let machine = volume.replicator.machine();
-        while let Some(root) = self.0.pop_front_if(|root| !machine.is_busy(root)) {
-            Pending { root, absent_at: None, verifications: 0 }
-                .advance(volume, &machine.places())?;
-        }
-        Ok(())
     }
 }
 
