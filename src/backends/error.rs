@@ -61,6 +61,11 @@ impl BackendError {
         self
     }
 
+    /// Puts `context` and a colon before the message.
+    pub(crate) fn after(self, context: &str) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
     /// Returns whether the same call may succeed later without intervention.
     #[must_use]
     pub fn is_temporary(&self) -> bool {

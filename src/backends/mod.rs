@@ -15,7 +15,6 @@
 )]
 
 mod backend;
-mod capacity;
 pub(crate) mod check;
 pub mod conformance;
 pub(crate) mod encryption;

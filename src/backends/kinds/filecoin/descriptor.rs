@@ -113,6 +113,6 @@ impl BackendConfig for FilecoinSettings {
             let store = store_of(Arc::clone(&data_set) as _, about, Arc::clone(&data_set.notices))?;
             Ok(Store { packs_only: true, is_on_chain: true, extension: Some(data_set), ..store })
         };
-        open_store(KIND.name, make_store, true, pack_size, context)
+        open_store(make_store, true, pack_size, context)
     }
 }

@@ -69,6 +69,6 @@ impl BackendConfig for GoogleSettings {
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
         let (key, packs, pack_size) = (self.key()?, self.common.packs, self.common.pack_size);
-        open_store(KIND.name, move || self.store(key.as_ref()), packs, pack_size, context)
+        open_store(move || self.store(key.as_ref()), packs, pack_size, context)
     }
 }

@@ -1,12 +1,14 @@
 //! Presents any store with five plain operations as an opendal operator, so that it gets the layout
 //! of the object backend. Such a store has no conditional writes and no version tags.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use opendal::raw::{
     OpCopy, OpCreateDir, OpDelete, OpList, OpPresign, OpRead, OpRename, OpStat, OpWrite,
     RpCreateDir, RpPresign, RpRead, RpRename, RpStat, Service, ServiceInfo, oio,
@@ -16,7 +18,7 @@ use opendal::{
     OperationContext, Operator, Result,
 };
 
-use super::store::{Description, Store, VersionTags};
+use super::store::{CONCURRENCY, Description, Store, VersionTags};
 use crate::backends::error::BackendError;
 use crate::backends::notice::Notices;
 
@@ -39,7 +41,8 @@ pub(crate) trait Objects: Send + Sync + 'static {
     async fn delete(&self, key: &str) -> Result<(), BackendError>;
 
     /// Returns the keys and lengths of the objects below `folder`, which is empty or ends with a
-    /// slash. Unless `recursive`, a subfolder may stand for its objects, with a slash at its end.
+    /// slash. A subfolder may stand for its objects, with a slash at its end. With `recursive`, the
+    /// caller then lists it too, unless `folder` is empty.
     async fn list(&self, folder: &str, recursive: bool)
     -> Result<Vec<(String, u64)>, BackendError>;
 }
@@ -79,8 +82,8 @@ impl fmt::Debug for Adapted {
     }
 }
 
-fn failed(error: BackendError) -> Error {
-    Error::new(ErrorKind::Unexpected, "the request failed").set_source(error)
+pub(crate) fn failed(error: impl Into<BackendError>) -> Error {
+    Error::new(ErrorKind::Unexpected, "the request failed").set_source(error.into())
 }
 
 fn found<T>(result: Result<Option<T>, BackendError>) -> Result<T> {
@@ -118,22 +121,47 @@ impl oio::OneShotDelete for Call {
     }
 }
 
-/// A listing, which is fetched whole when its first entry is needed.
+/// A listing in key order, which fetches a few folders at a time.
 struct Listing {
-    call: Call,
+    objects: Arc<dyn Objects>,
     recursive: bool,
-    entries: Option<std::vec::IntoIter<(String, u64)>>,
+    /// The folder to list first.
+    top: Option<String>,
+    /// Whether subfolders are replaced by their entries.
+    descends: bool,
+    entries: VecDeque<(String, u64)>,
+}
+
+impl Listing {
+    /// Replaces the first `count` entries, which are folders, by their entries.
+    async fn expand(&mut self, count: usize) -> Result<()> {
+        let folders = self.entries.iter().take(count);
+        let requests: Vec<_> =
+            folders.map(|(key, _)| self.objects.list(key, self.recursive)).collect();
+        let mut found = try_join_all(requests).await.map_err(failed)?.concat();
+        found.retain(|(key, _)| self.entries.iter().take(count).all(|(folder, _)| key != folder));
+        found.sort_unstable();
+        self.entries.drain(..count);
+        found.into_iter().rev().for_each(|entry| self.entries.push_front(entry));
+        Ok(())
+    }
 }
 
 impl oio::List for Listing {
     async fn next(&mut self) -> Result<Option<oio::Entry>> {
-        if self.entries.is_none() {
-            let Call { objects, key } = &self.call;
-            let mut entries = objects.list(key, self.recursive).await.map_err(failed)?;
-            entries.sort_unstable();
-            self.entries = Some(entries.into_iter());
+        if let Some(top) = self.top.take() {
+            self.entries.push_front((top, 0));
+            self.expand(1).await?;
         }
-        Ok(self.entries.as_mut().and_then(Iterator::next).map(|(key, len)| {
+        loop {
+            let next = self.entries.iter().take(CONCURRENCY);
+            let folders = next.take_while(|(key, _)| self.descends && key.ends_with('/')).count();
+            if folders == 0 {
+                break;
+            }
+            self.expand(folders).await?;
+        }
+        Ok(self.entries.pop_front().map(|(key, len)| {
             let about = if key.ends_with('/') {
                 MetadataBuilder::dir()
             } else {
@@ -196,7 +224,10 @@ impl Service for Adapted {
     }
 
     fn list(&self, _: &OperationContext, path: &str, args: OpList) -> Result<Self::Lister> {
-        Ok(Listing { call: self.call(path), recursive: args.recursive(), entries: None })
+        let Call { objects, key } = self.call(path);
+        let recursive = args.recursive();
+        let descends = recursive && !key.is_empty();
+        Ok(Listing { objects, recursive, top: Some(key), descends, entries: VecDeque::new() })
     }
 
     async fn create_dir(

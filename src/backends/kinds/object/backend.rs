@@ -1,6 +1,7 @@
 //! [`ObjectBackend`]: implements [`Backend`] with one object per block.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -9,14 +10,15 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::bucket::{Bucket, open_or_create};
+use super::capacity;
+use super::capacity::Counter;
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
-use crate::backends::capacity;
-use crate::backends::capacity::Counter;
 use crate::backends::error::BackendError;
 use crate::backends::http::client;
 use crate::backends::journal::JournalStore;
+use crate::backends::layout::pack::{Limits, PackBackend};
 use crate::backends::notice::Notice;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
@@ -51,21 +53,27 @@ impl ObjectBackend {
         };
         let (id, ignores_conditions) =
             client::block_on_open(&store.about.location, deadline, open_or_create)?;
-        let bucket = Bucket::new(store, id, Counter::new(options.capacity));
+        let backend = Self::new(store, id, options);
         if ignores_conditions {
-            bucket.without_conditions();
+            backend.bucket.without_conditions();
         }
-        Ok(Self { bucket: Arc::new(bucket), options })
+        Ok(backend)
     }
 
-    /// Returns the ID in the backend's marker.
-    pub fn id(&self) -> Uuid {
-        self.bucket.id
+    /// Uses a store whose marker has the ID `id`.
+    pub fn new(store: Store, id: Uuid, options: PlaceOptions) -> Self {
+        Self { bucket: Arc::new(Bucket::new(store, id, Counter::new(options.capacity))), options }
     }
 
-    /// Returns the pack store, which groups small blocks into shared objects.
-    pub fn packs(&self) -> Arc<super::packs::Packs> {
-        Arc::new(super::packs::Packs(Arc::clone(&self.bucket)))
+    /// Adds the pack layout, which groups blocks into shared objects.
+    pub fn with_packs(
+        self,
+        limits: Limits,
+        cache_dir: Option<&Path>,
+    ) -> Result<PackBackend, BackendError> {
+        let packs = Arc::new(super::packs::Packs(Arc::clone(&self.bucket)));
+        let id = self.bucket.id;
+        PackBackend::new(self.kind(), (Arc::new(self), packs), id, limits, cache_dir)
     }
 
     pub(super) fn refuse_writes(&self) -> Result<(), BackendError> {
@@ -98,7 +106,7 @@ impl Backend for ObjectBackend {
             durable: self.bucket.store.durable,
             read_only: self.options.read_only,
             failure_domain: self.options.domain_or(&self.bucket.store.about.domain),
-            parallel_puts: CONCURRENCY,
+            parallel_puts: if self.bucket.store.is_filesystem { 8 } else { CONCURRENCY },
         }
     }
 
@@ -129,6 +137,7 @@ impl Backend for ObjectBackend {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.refuse_writes()?;
+        self.bucket.check_disk().await?;
         self.bucket.delete_all(cids).await
     }
 
@@ -140,6 +149,7 @@ impl Backend for ObjectBackend {
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         self.refuse_writes()?;
+        self.bucket.check_disk().await?;
         self.bucket.put_name(name, cid).await
     }
 
@@ -151,6 +161,7 @@ impl Backend for ObjectBackend {
 
     async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         self.refuse_writes()?;
+        self.bucket.check_disk().await?;
         self.bucket.delete_name(name).await
     }
 
@@ -174,7 +185,8 @@ impl Backend for ObjectBackend {
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.bucket.look_up(cids).await
+        let found = self.bucket.look_up(cids).await?;
+        self.bucket.check_disk().await.map(|()| found)
     }
 
     fn confirms_checksums(&self) -> bool {

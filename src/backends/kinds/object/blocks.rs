@@ -10,11 +10,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
+use super::capacity::check_capacity;
 use super::error::{is_archived, is_broken, status_of};
 use super::keys::{BLOCKS, key_of, key_of_cid};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::backend::{ListPage, Presence};
-use crate::backends::capacity::check_capacity;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::notice::Topic;
@@ -201,19 +201,25 @@ impl Bucket {
         let fail = |error| self.fail(&format!("check for block {cid} in"), error);
         let is_inconclusive =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Other);
-        let mut found = self.length(&key).await.map_err(fail);
+        let look_up = || async {
+            let Some(len) = self.length(&key).await? else { return Ok(Presence::Absent) };
+            match &self.store.extension {
+                Some(store) if !store.make_durable(&key).await? => Ok(Presence::Unknown),
+                _ => Ok(Presence::Present(len)),
+            }
+        };
+        let mut found = look_up().await.map_err(fail);
         if found.as_ref().is_err_and(is_inconclusive) {
             // Retry once to distinguish a transient error from a problem with this object.
-            found = self.length(&key).await.map_err(fail);
+            found = look_up().await.map_err(fail);
         }
         match found {
-            Ok(len) => Ok(len.map_or(Presence::Absent, Presence::Present)),
             // An error on one object says nothing about the others, so do not fail the batch.
             Err(error) if is_inconclusive(&error) => {
                 tracing::debug!(%error, %cid, "cannot determine whether the block is stored");
                 Ok(Presence::Unknown)
             }
-            Err(error) => Err(error),
+            found => found,
         }
     }
 
@@ -230,7 +236,7 @@ impl Bucket {
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let found = self.look_up(cids).await?;
         // Check after the lookups: `Absent` is valid only if the backend still exists.
-        if found.contains(&Presence::Absent) {
+        if self.store.is_filesystem || found.contains(&Presence::Absent) {
             self.check().await?;
         }
         Ok(found)

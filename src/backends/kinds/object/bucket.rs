@@ -9,16 +9,15 @@ use opendal::options::{ListOptions, WriteOptions};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
+use super::capacity::Counter;
 use super::error::{already_exists, explain, status_of};
 use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
-use crate::backends::backend::ListPage;
-use crate::backends::capacity::{Counted, Counter};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, Marker};
 use crate::backends::notice::Topic;
-use crate::types::{Cid, printable};
+use crate::types::printable;
 
 /// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, BackendError> {
@@ -105,9 +104,17 @@ impl Bucket {
         let message = match marker(&self.store.small, location).await? {
             Some(id) if id == self.id => return Ok(()),
             Some(_) => format!("{location} is not the backend that was opened: was it recreated?"),
+            None if self.store.is_filesystem => {
+                format!("{location} has lost its {MARKER}: is its disk mounted there?")
+            }
             None => format!("{location} has lost its {MARKER}: was it emptied?"),
         };
         Err(BackendError::new(ErrorKind::Unavailable, message))
+    }
+
+    /// Runs [`Self::check`] on a filesystem, where a request may succeed on the wrong disk.
+    pub(super) async fn check_disk(&self) -> Result<(), BackendError> {
+        if self.store.is_filesystem { self.check().await } else { Ok(()) }
     }
 
     /// Writes a small probe object to check that the store accepts writes.
@@ -137,29 +144,6 @@ pub(super) struct Bucket {
     pub(super) known: NameCache,
     pub(super) paused: PausedListings,
     pub(super) counter: Counter,
-}
-
-impl Counted for Bucket {
-    fn counter(&self) -> &Counter {
-        &self.counter
-    }
-
-    fn at(&self) -> &str {
-        &self.store.about.location
-    }
-
-    fn key(cid: &Cid) -> String {
-        super::keys::key_of_cid(cid)
-    }
-
-    async fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
-        self.list(from, limit).await
-    }
-
-    async fn length_of(&self, cid: &Cid) -> Result<Option<u64>, BackendError> {
-        let found = self.length(&super::keys::key_of_cid(cid)).await;
-        found.map_err(|error| self.fail("check for blocks in", error))
-    }
 }
 
 impl Bucket {

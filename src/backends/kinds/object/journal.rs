@@ -70,11 +70,12 @@ impl JournalStore for ObjectBackend {
                 found.push((entry.name().to_owned(), entry.metadata().content_length()));
             }
         }
-        Ok(found)
+        self.bucket.check_disk().await.map(|()| found)
     }
 
     async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
         self.refuse_writes()?;
+        self.bucket.check_disk().await?;
         match self.bucket.remove(names.iter().map(|name| key(name)).collect()).await {
             Err(error) if is_missing(&error) => self.bucket.check().await,
             removed => removed.map_err(|error| self.bucket.fail("trim the journal of", error)),

@@ -3,7 +3,7 @@
 use crate::backends::layout::blocks::shard_of;
 use crate::types::Cid;
 
-pub(super) const BLOCKS: &str = "blocks/";
+pub(crate) const BLOCKS: &str = "blocks/";
 
 /// Returns the key `blocks/<shard>/<cid>` for a CID string.
 pub(super) fn key_of(text: &str) -> String {

@@ -14,13 +14,14 @@
 //!
 //! Each kind only builds a [`Store`] from its URL; everything else is shared. opendal signs
 //! requests, pages through listings and parses responses, but does not retry. [`transport`] sends
-//! the requests.
+//! the requests. A kind that opendal lacks, such as SFTP, implements [`adapter::Objects`].
 
 pub(super) mod adapter;
 mod as_is;
 mod backend;
 mod blocks;
 mod bucket;
+mod capacity;
 mod conditions;
 pub(super) mod error;
 mod journal;
@@ -37,4 +38,7 @@ mod tests;
 pub(super) mod transport;
 mod trials;
 
-pub(crate) use self::store::{Description, Extension, Store, VersionTags};
+pub(super) use self::backend::ObjectBackend;
+pub(super) use self::keys::BLOCKS;
+pub(super) use self::plain_folder::ObjectFolder;
+pub(crate) use self::store::{Description, Extension, PROBE, Store, VersionTags};

@@ -8,13 +8,12 @@ use super::store::Store;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::layout::as_is::AsIsBackend;
-use crate::backends::layout::pack::{Limits, PackBackend, PackFormat};
+use crate::backends::layout::pack::{Limits, PackFormat};
 use crate::backends::registry::config::OpenContext;
 
 /// Opens the store that `make_store` builds. With `packs`, blocks are combined into objects
 /// according to `pack_size`. With `as_is=1`, the backend reads files written by other tools.
 pub(crate) fn open_store(
-    kind: &'static str,
     make_store: impl Fn() -> Result<Store, BackendError> + Send + 'static,
     packs: bool,
     pack_size: usize,
@@ -28,7 +27,7 @@ pub(crate) fn open_store(
         let files = Arc::new(Objects::open(make_store, deadline)?);
         return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));
     }
-    let backend = Arc::new(ObjectBackend::open(make_store, options, create, deadline)?);
+    let backend = ObjectBackend::open(make_store, options, create, deadline)?;
     let limits = if backend.bucket.store.packs_only {
         Limits::archives(PackFormat::Car, pack_size)
     } else if packs {
@@ -37,7 +36,6 @@ pub(crate) fn open_store(
         // Existing packs must stay readable even when packing is disabled.
         Limits::none(pack_size)
     };
-    let (id, pack_store) = (backend.id(), backend.packs());
-    let backend = PackBackend::new(kind, (backend, pack_store), id, limits, cache_dir)?;
+    let backend = backend.with_packs(limits, cache_dir)?;
     Ok(Arc::new(if packs { backend.with_leaf_packs() } else { backend }))
 }

@@ -10,9 +10,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
+use super::capacity::refuse_beyond_capacity;
 use super::error::{is_archived, is_broken, status_of};
 use super::store::{CONCURRENCY, VersionTags};
-use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag, is_pack};
 
@@ -110,7 +110,7 @@ impl PackStore for Packs {
             }
         }
         // A deleted bucket may look empty. Every listing ends with a short page.
-        if page.len() < limit {
+        if page.len() < limit || self.0.store.is_filesystem {
             self.0.check().await?;
         }
         Ok(page)
@@ -121,6 +121,7 @@ impl PackStore for Packs {
             return Ok(());
         }
         let keys: Vec<String> = names.iter().map(|name| format!("{PACKS}{name}")).collect();
+        self.0.check_disk().await?;
         match self.0.remove(keys).await {
             Err(error) if is_missing(&error) => self.0.check().await,
             other => other.map_err(|error| self.0.fail("remove packs from", error)),
@@ -219,7 +220,8 @@ impl Packs {
     /// briefly missing during an overwrite, and stays missing after a crash.
     async fn head_or_next(&self) -> Result<Option<Bytes>, BackendError> {
         // Read the head a second time, in case a concurrent writer was replacing it.
-        for key in [HEAD, NEXT, HEAD] {
+        let keys: &[&str] = if self.0.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT, HEAD] };
+        for key in keys {
             match self.0.store.small.read(key).await {
                 Ok(data) => return Ok(Some(data.to_bytes())),
                 Err(error) if is_missing(&error) => {}
@@ -230,13 +232,14 @@ impl Packs {
     }
 
     /// Compares and replaces the head non-atomically. In a race the last writer wins, so this
-    /// relies on fencing through names, as SFTP does.
+    /// relies on fencing through names.
     async fn replace_head(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
         let there = self.head_or_next().await?;
         if there.as_deref().map(Tag::of).as_ref() != before {
             return Ok(there == Some(head));
         }
-        let keys: &[&str] = if self.0.store.is_on_chain { &[HEAD] } else { &[NEXT, HEAD] };
+        let is_atomic = self.0.store.is_on_chain || self.0.store.is_filesystem;
+        let keys: &[&str] = if is_atomic { &[HEAD] } else { &[NEXT, HEAD] };
         for key in keys {
             let written = self.0.overwrite(key, &head, WriteOptions::default()).await;
             written.map_err(|error| self.fail("write", "head", error))?;

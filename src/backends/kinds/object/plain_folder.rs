@@ -12,7 +12,7 @@ use super::store::Store;
 use crate::backends::error::BackendError;
 use crate::backends::layout::plain_folder::PlainFolder;
 
-pub(super) struct ObjectFolder(pub Store);
+pub(crate) struct ObjectFolder(pub Store);
 
 impl ObjectFolder {
     fn fail(&self, action: &str, path: &str, error: opendal::Error) -> BackendError {

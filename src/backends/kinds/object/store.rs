@@ -15,7 +15,7 @@ use crate::backends::notice::Notices;
 pub(crate) const CONCURRENCY: usize = 16;
 
 /// Key of the object that a health probe writes.
-pub(super) const PROBE: &str = "tmp/probe";
+pub(crate) const PROBE: &str = "tmp/probe";
 
 /// Describes a backend for messages and replica placement.
 pub(crate) struct Description {
@@ -54,6 +54,9 @@ pub(crate) struct Store {
     /// Whether a write is a blockchain transaction: atomic, but too slow and costly for a journal or
     /// a probe.
     pub is_on_chain: bool,
+    /// Whether objects are files on a disk. They are replaced atomically, but another disk, or none,
+    /// may be mounted there at any time.
+    pub is_filesystem: bool,
     pub notices: Arc<Notices>,
     pub extension: Option<Arc<dyn Extension>>,
 }
@@ -74,6 +77,7 @@ impl Store {
             lists_folders: false,
             packs_only: false,
             is_on_chain: false,
+            is_filesystem: false,
             notices,
             extension: None,
         }
@@ -87,6 +91,11 @@ pub(crate) trait Extension: Send + Sync {
     /// interval, also while it is idle.
     async fn room(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
         Ok((None, None))
+    }
+
+    /// Flushes an object that is visible. Returns `false` if a power failure could still lose it.
+    async fn make_durable(&self, _key: &str) -> opendal::Result<bool> {
+        Ok(true)
     }
 
     /// Runs at the start of a health probe.

@@ -20,6 +20,7 @@ impl Bucket {
         match trial {
             // Each of its writes costs a fee.
             _ if self.store.is_on_chain => Ok(false),
+            _ if self.store.is_filesystem => Ok(false),
             Trial::FullPack(0) => Ok(false),
             Trial::FullPack(bytes) => self.try_large_upload(bytes).await.map(|()| true),
             Trial::BatchDelete => self.try_batch_deletion().await.map(|()| true),

@@ -127,6 +127,6 @@ impl BackendConfig for RcloneSettings {
                 ..store
             })
         };
-        open_store(kind, make_store, true, pack_size, context)
+        open_store(make_store, true, pack_size, context)
     }
 }

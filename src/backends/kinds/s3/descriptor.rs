@@ -104,18 +104,12 @@ impl BackendConfig for S3Settings {
         if self.needs_past_versions(keys.as_ref(), context.deadline)? {
             context.options.read_only = true;
             let make_store = move || self.past_store(keys.as_ref());
-            return open_store(KIND.name, make_store, packs, pack_size, context);
+            return open_store(make_store, packs, pack_size, context);
         }
         let writable = !context.options.read_only;
         if writable && context.create {
             self.test_lock(keys.as_ref(), context.deadline)?;
         }
-        open_store(
-            KIND.name,
-            move || self.store(keys.as_ref(), writable),
-            packs,
-            pack_size,
-            context,
-        )
+        open_store(move || self.store(keys.as_ref(), writable), packs, pack_size, context)
     }
 }

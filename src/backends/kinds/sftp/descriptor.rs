@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::backend::SftpBackend;
+use super::root::{RemoteDir, open_or_create};
 use super::settings::{AUTH_HELP, SftpSettings};
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
-use crate::backends::layout::pack::{self, PackBackend};
+use crate::backends::http::client;
+use crate::backends::kinds::object::adapter::store_of;
+use crate::backends::kinds::object::{Description, ObjectBackend, ObjectFolder, Store};
+use crate::backends::layout::pack::{self};
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::registry::kind::BackendKind;
 use crate::backends::registry::setting::Setting;
@@ -58,16 +61,28 @@ impl BackendConfig for SftpSettings {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        let make_store = |is_plain_folder| {
+            let remote = Arc::new(RemoteDir::new(Self::clone(&self), is_plain_folder));
+            let domain = self.failure_domain();
+            let about = Description {
+                kind: KIND.name,
+                location: self.shown(),
+                container: "folder",
+                domain,
+            };
+            let store = store_of(Arc::clone(&remote) as _, about, Arc::default());
+            store.map(|store| Store { is_filesystem: true, extension: Some(remote), ..store })
+        };
         if let Some(slot) = context.plain_folder {
-            slot.offer(super::plain_folder::SftpFolder::new(Self::clone(&self)));
+            slot.offer(ObjectFolder(make_store(true)?));
         }
-        let backend =
-            Arc::new(SftpBackend::open(*self, context.options, context.create, context.deadline)?);
-        // Read packs created on the remote machine, but write each new block as its own file.
-        let (id, pack_store) = (backend.place_id(), backend.packs());
-        let limits = pack::Limits::none(pack::BYTES);
-        let packed =
-            PackBackend::new(KIND.name, (backend, pack_store), id, limits, context.cache_dir)?;
-        Ok(Arc::new(packed))
+        let store = make_store(false)?;
+        let OpenContext { options, create, cache_dir, deadline, .. } = context;
+        let writable = !options.read_only;
+        let open = move || async move { open_or_create(&self, create, writable).await };
+        let id = client::block_on_open(&store.about.location, deadline, open)?;
+        // Packs that the remote machine has made are read, but each new block is a file of its own.
+        let backend = ObjectBackend::new(store, id, options);
+        Ok(Arc::new(backend.with_packs(pack::Limits::none(pack::BYTES), cache_dir)?))
     }
 }

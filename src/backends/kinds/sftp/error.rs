@@ -130,15 +130,21 @@ impl Failure {
     }
 }
 
+impl From<Failure> for BackendError {
+    fn from(failure: Failure) -> Self {
+        let (kind, hint) = failure.kind_and_hint();
+        let text = match &failure {
+            // OpenSSH's message is just the name of the status, so do not print it twice.
+            Failure::Status(code, message) if code.to_string() == *message => said(message),
+            other => said(&other.to_string()),
+        };
+        Self::new(kind, format!("{text}; {hint}")).caused_by(failure)
+    }
+}
+
 /// Converts a failure to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
 pub(super) fn explain(at: &str, action: &str, failure: Failure) -> BackendError {
-    let (kind, hint) = failure.kind_and_hint();
-    let text = match &failure {
-        // OpenSSH's message is just the name of the status, so do not print it twice.
-        Failure::Status(code, message) if code.to_string() == *message => said(message),
-        other => said(&other.to_string()),
-    };
-    BackendError::new(kind, format!("cannot {action} {at}: {text}; {hint}")).caused_by(failure)
+    BackendError::from(failure).after(&format!("cannot {action} {at}"))
 }
 
 #[cfg(test)]

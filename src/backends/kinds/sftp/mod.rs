@@ -8,16 +8,10 @@
 //! The protocol is draft-ietf-secsh-filexfer-02 (version 3), with the extensions in section 4 of
 //! `OpenSSH`'s PROTOCOL.
 
-mod backend;
-mod blocks;
 mod connection;
 pub(crate) mod descriptor;
 mod error;
-mod folder;
-mod journal;
-mod names;
-mod packs;
-mod plain_folder;
+mod objects;
 mod root;
 mod settings;
 #[cfg(test)]

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::connection::{Connection, ConnectionPool, Temporary};
 use super::error::{Failure, explain};
-use crate::backends::capacity::Counter;
+use super::settings::SftpSettings;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
 use crate::types::{Timestamp, printable};
@@ -26,12 +26,10 @@ const FREE_SPACE_MARGIN: u64 = 1 << 20;
 /// The open remote directory of a backend.
 pub(super) struct RemoteDir {
     pub links: ConnectionPool,
-    /// Location for display.
-    pub at: String,
     /// Path of the directory, as sent to the server.
     pub root: String,
-    pub id: Uuid,
-    pub counter: Counter,
+    /// Whether the directory is no backend, but holds files that were copied there.
+    pub is_plain_folder: bool,
     shards: Mutex<HashMap<String, Shard>>,
 }
 
@@ -48,11 +46,7 @@ struct Shard {
 }
 
 /// Checks that the server can store files safely. With `durable`, it need not flush them.
-pub(super) fn check_extensions(
-    link: &Connection,
-    at: &str,
-    durable: bool,
-) -> Result<(), BackendError> {
+fn check_extensions(link: &Connection, at: &str, durable: bool) -> Result<(), BackendError> {
     let message = if !link.can.posix_rename {
         format!(
             "{at}: the server lacks atomic rename (posix-rename@openssh.com). Use OpenSSH's \
@@ -73,12 +67,18 @@ pub(super) fn check_extensions(
 /// Returns the ID in the backend's marker. With `create` and `writable`, initializes the backend if
 /// there is no marker.
 pub(super) async fn open_or_create(
-    link: &Arc<Connection>,
-    (at, root): (&str, &str),
+    settings: &SftpSettings,
     create: bool,
     writable: bool,
 ) -> Result<Uuid, BackendError> {
+    let at = &settings.shown();
+    let root = settings.folder();
     let fail = |action: &'static str| move |failure| explain(at, action, failure);
+    // Connections are tied to the runtime that created them, so this one is not pooled.
+    let link = &Arc::new(Connection::connect(settings).await.map_err(fail("reach"))?);
+    if writable {
+        check_extensions(link, at, settings.durable)?;
+    }
     let found = match marker(link, at, root).await? {
         Some(id) => id,
         None if create && writable => initialise(link, at, root).await?,
@@ -181,68 +181,40 @@ async fn remove_stale(link: &Arc<Connection>, root: &str) -> Result<(), Failure>
 }
 
 impl RemoteDir {
-    pub fn new(
-        links: ConnectionPool,
-        (at, root): (String, String),
-        id: Uuid,
-        counter: Counter,
-    ) -> Self {
-        Self { links, at, root, id, counter, shards: Mutex::default() }
+    /// Connects on first use.
+    pub fn new(settings: SftpSettings, is_plain_folder: bool) -> Self {
+        let root = settings.folder().to_owned();
+        Self {
+            links: ConnectionPool::new(settings),
+            root,
+            is_plain_folder,
+            shards: Mutex::default(),
+        }
     }
 
     pub fn path(&self, inner: &str) -> String {
         format!("{}/{inner}", self.root)
     }
 
-    pub fn fail(&self, action: &str, failure: Failure) -> BackendError {
-        explain(&self.at, action, failure)
-    }
-
-    /// Fails unless the marker still has the ID that was read at open. This prevents reporting
-    /// blocks as missing from an empty mountpoint.
-    pub async fn check(&self) -> Result<(), BackendError> {
-        let path = self.path(MARKER);
-        let read = |link: Arc<Connection>| {
-            let path = &path;
-            async move { link.read(path, None, MARKER_MAX as u64).await }
-        };
-        let found = self.links.on(read).await;
-        let found = found.map_err(|failure| self.fail("read the marker of", failure))?;
-        let id = found.map(|(bytes, _)| Marker::decode(&bytes, &self.at)).transpose()?;
-        let message = match id {
-            Some(marker) if marker.id == self.id => return Ok(()),
-            Some(_) => format!("{} is not the backend that was opened: was it recreated?", self.at),
-            None => format!("{} has lost its {MARKER}: is its disk mounted there?", self.at),
-        };
-        Err(BackendError::new(ErrorKind::Unavailable, message))
-    }
-
     /// Converts a failed write of `len` bytes to a backend error. If the server gave no cause,
     /// checks for a read-only or full filesystem.
-    pub async fn explain_write(&self, action: &str, failure: Failure, len: u64) -> BackendError {
-        let error = |kind, what: &str| {
-            BackendError::new(kind, format!("cannot {action} {}: {what}", self.at))
-        };
+    pub async fn explain_write(&self, failure: Failure, len: u64) -> BackendError {
         if failure.is_unexplained() {
             let probe = |link: Arc<Connection>| async move { link.disk(&self.root).await };
             match self.links.on(probe).await {
                 Ok(Some(disk)) if disk.is_read_only => {
-                    return error(ErrorKind::ReadOnly, "its filesystem is mounted read-only there");
+                    let what = "its filesystem is mounted read-only there";
+                    return BackendError::new(ErrorKind::ReadOnly, what);
                 }
                 Ok(Some(disk)) if disk.available < len.saturating_add(FREE_SPACE_MARGIN) => {
                     let what = "its disk is full: free space there, or add a backend";
-                    return error(ErrorKind::Full, what);
+                    return BackendError::new(ErrorKind::Full, what);
                 }
                 Ok(_) => {}
                 Err(failure) => tracing::debug!(%failure, "cannot query the remote free space"),
             }
         }
-        if failure.is_missing()
-            && let Err(error) = self.check().await
-        {
-            return error;
-        }
-        self.fail(action, failure)
+        failure.into()
     }
 
     /// Renames `file` to `leaf` in `folder`, creating the directory if needed. The rename is not

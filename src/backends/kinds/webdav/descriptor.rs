@@ -71,6 +71,6 @@ impl BackendConfig for WebdavSettings {
         let (packs, pack_size) = (self.common.packs, self.common.pack_size);
         let (secret, is_read_only) = (self.secret()?, context.options.read_only);
         let make_store = move || self.store(secret.as_ref(), is_read_only);
-        open_store(KIND.name, make_store, packs, pack_size, context)
+        open_store(make_store, packs, pack_size, context)
     }
 }

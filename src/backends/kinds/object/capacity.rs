@@ -12,36 +12,16 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::backend::{ListPage, Usage};
-use super::error::{BackendError, ErrorKind};
-use super::pacing::{request_rate, with_request_rate};
-use crate::types::{Block, Cid};
+use super::bucket::Bucket;
+use super::keys::key_of_cid;
+use super::store::CONCURRENCY;
+use crate::backends::backend::Usage;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::pacing::{request_rate, with_request_rate};
+use crate::types::Block;
 
 /// Blocks per listing page.
 const PAGE: usize = 1000;
-/// Maximum number of concurrent existence checks.
-const CONCURRENCY: usize = 16;
-
-/// A backend whose usage is tracked by a [`Counter`].
-pub(super) trait Counted: Send + Sync + 'static {
-    /// Returns the backend's usage counter.
-    fn counter(&self) -> &Counter;
-    /// Returns the address for display, without secrets.
-    fn at(&self) -> &str;
-    /// Returns the storage key of a block. Keys sort in listing order.
-    fn key(cid: &Cid) -> String;
-    /// Returns one page of the block listing.
-    fn page(
-        &self,
-        from: Option<&str>,
-        limit: usize,
-    ) -> impl Future<Output = Result<ListPage, BackendError>> + Send;
-    /// Returns the stored length of a block, or `None` if it is absent.
-    fn length_of(
-        &self,
-        cid: &Cid,
-    ) -> impl Future<Output = Result<Option<u64>, BackendError>> + Send;
-}
 
 /// Running total of the bytes stored on a backend.
 pub(super) struct Counter {
@@ -131,8 +111,8 @@ impl Counter {
 }
 
 /// Returns the usage of a backend within its `capacity=`, on storage with this size and free space.
-pub(super) fn usage<P: Counted>(
-    backend: &Arc<P>,
+pub(super) fn usage(
+    backend: &Arc<Bucket>,
     capacity: Option<u64>,
     size: Option<u64>,
     free: Option<u64>,
@@ -142,46 +122,46 @@ pub(super) fn usage<P: Counted>(
         return Usage { used_bytes: None, capacity_bytes: size, available_bytes: free };
     };
     start(backend);
-    let used_bytes = backend.counter().known();
+    let used_bytes = backend.counter.known();
     let left = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
     let capacity_bytes = Some(capacity.min(size.unwrap_or(u64::MAX)));
     Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(left) }
 }
 
 /// Starts the background listing if it is needed and has not started yet.
-pub(super) fn start<P: Counted>(place: &Arc<P>) {
-    let counter = place.counter();
+pub(super) fn start(bucket: &Arc<Bucket>) {
+    let counter = &bucket.counter;
     if !counter.counts() || std::mem::replace(&mut counter.state.lock().started, true) {
         return;
     }
     counter.ended.send_replace(false);
-    let weak = Arc::downgrade(place);
+    let weak = Arc::downgrade(bucket);
     let rate = request_rate();
     tokio::spawn(async move {
         if let Err(error) = with_request_rate(rate, count(&weak)).await
-            && let Some(place) = weak.upgrade()
+            && let Some(bucket) = weak.upgrade()
         {
-            let at = place.at();
+            let at = &bucket.store.about.location;
             tracing::warn!(place = at, %error, "cannot compute the backend's usage");
-            place.counter().failed();
+            bucket.counter.failed();
         }
-        if let Some(place) = weak.upgrade() {
-            place.counter().ended.send_replace(true);
+        if let Some(bucket) = weak.upgrade() {
+            bucket.counter.ended.send_replace(true);
         }
     });
 }
 
-async fn count<P: Counted>(weak: &Weak<P>) -> Result<(), BackendError> {
+async fn count(weak: &Weak<Bucket>) -> Result<(), BackendError> {
     let mut from: Option<String> = None;
     loop {
         // Hold a strong reference for one page only, so that the listing stops when the backend is
         // dropped.
-        let Some(place) = weak.upgrade() else { return Ok(()) };
-        let page = place.page(from.as_deref(), PAGE).await?;
+        let Some(bucket) = weak.upgrade() else { return Ok(()) };
+        let page = bucket.list(from.as_deref(), PAGE).await?;
         let bytes = page.blocks.iter().map(|(_, len)| len).sum();
-        let last = page.blocks.last().map(|(cid, _)| P::key(cid));
+        let last = page.blocks.last().map(|(cid, _)| key_of_cid(cid));
         let more = page.next.is_some();
-        place.counter().add_page(bytes, last.filter(|_| more));
+        bucket.counter.add_page(bytes, last.filter(|_| more));
         match page.next {
             Some(next) => from = Some(next),
             None => return Ok(()),
@@ -193,39 +173,41 @@ async fn count<P: Counted>(weak: &Weak<P>) -> Result<(), BackendError> {
 ///
 /// # Errors
 /// As [`refuse_beyond_capacity`], or if an existence check fails.
-pub(super) async fn check_capacity<P: Counted>(
-    place: &Arc<P>,
+pub(super) async fn check_capacity(
+    bucket: &Arc<Bucket>,
     blocks: &[Block],
 ) -> Result<(), BackendError> {
     let sum = |blocks: &[&Block]| blocks.iter().map(|block| block.data.len() as u64).sum();
     let all: Vec<&Block> = blocks.iter().collect();
-    match refuse_beyond_capacity(place, sum(&all)).await {
+    match refuse_beyond_capacity(bucket, sum(&all)).await {
         Err(error) if error.kind == ErrorKind::Full => {}
         other => return other,
     }
     let mut seen = BTreeSet::new();
     let distinct: Vec<&Block> = all.into_iter().filter(|block| seen.insert(block.cid)).collect();
-    let asked: Vec<_> = distinct.iter().map(|block| place.length_of(&block.cid)).collect();
-    let found: Vec<Option<u64>> = iter(asked).buffered(CONCURRENCY).try_collect().await?;
+    let keys: Vec<_> = distinct.iter().map(|block| key_of_cid(&block.cid)).collect();
+    let requests: Vec<_> = keys.iter().map(|key| bucket.length(key)).collect();
+    let found = iter(requests).buffered(CONCURRENCY).try_collect::<Vec<_>>().await;
+    let found = found.map_err(|error| bucket.fail("check for blocks in", error))?;
     let pairs = distinct.into_iter().zip(found);
     let new: Vec<&Block> = pairs
         .filter(|(block, len)| *len != Some(block.data.len() as u64))
         .map(|(block, _)| block)
         .collect();
-    if new.is_empty() { Ok(()) } else { refuse_beyond_capacity(place, sum(&new)).await }
+    if new.is_empty() { Ok(()) } else { refuse_beyond_capacity(bucket, sum(&new)).await }
 }
 
 /// Checks that `bytes` more fit within the capacity, waiting for the initial listing if necessary.
 ///
 /// # Errors
 /// `Full` if they do not fit; `Unavailable` if the listing failed.
-pub(super) async fn refuse_beyond_capacity<P: Counted>(
-    place: &Arc<P>,
+pub(super) async fn refuse_beyond_capacity(
+    bucket: &Arc<Bucket>,
     bytes: u64,
 ) -> Result<(), BackendError> {
-    let counter = place.counter();
+    let counter = &bucket.counter;
     let Some(capacity) = counter.capacity else { return Ok(()) };
-    start(place);
+    start(bucket);
     let mut ended = counter.ended.subscribe();
     while counter.known().is_none() && !*ended.borrow_and_update() {
         // The wait ends when the listing does, or at the caller's deadline.
@@ -233,7 +215,7 @@ pub(super) async fn refuse_beyond_capacity<P: Counted>(
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
     }
-    let at = place.at();
+    let at = &bucket.store.about.location;
     let Some(used) = counter.known() else {
         let message = format!(
             "cannot enforce the capacity of {at}: its blocks could not be counted; see the log"
