@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid};
 
@@ -69,4 +71,20 @@ pub(crate) fn name(name: &str) -> Result<(), BackendError> {
             name.escape_debug()
         ),
     ))
+}
+
+/// Returns the requested range of a block that was downloaded whole.
+pub(crate) fn slice(
+    cid: &Cid,
+    asked: Option<Range<u64>>,
+    data: Bytes,
+) -> Result<Bytes, BackendError> {
+    let range = range(cid, asked, data.len() as u64)?;
+    Ok(data.slice(range.start as usize..range.end as usize))
+}
+
+/// Returns the error for a cursor that no listing has returned.
+pub(crate) fn invalid_cursor(text: &str) -> BackendError {
+    let message = format!("`{}` is not a valid page cursor", text.escape_debug());
+    BackendError::new(ErrorKind::Invalid, message)
 }

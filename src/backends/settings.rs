@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use super::backend::{Capabilities, Layout};
 use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
 use crate::types::input::duration::parse_duration;
@@ -91,6 +92,22 @@ impl PlaceOptions {
     /// Returns the failure domain set in the URL, or `own` if there is none.
     pub(super) fn domain_or(&self, own: &str) -> String {
         self.domain.as_ref().map_or_else(|| own.to_owned(), |name| format!("domain:{name}"))
+    }
+
+    /// Returns the capabilities of durable storage with one object per block, whose failure domain
+    /// is `domain` unless the URL sets one. Each kind overrides what differs.
+    pub(super) fn capabilities(&self, domain: &str) -> Capabilities {
+        Capabilities {
+            layout: Layout::Blocks,
+            range_reads: true,
+            list: true,
+            delete: true,
+            verifies: false,
+            durable: true,
+            read_only: self.read_only,
+            failure_domain: self.domain_or(domain),
+            parallel_puts: 4,
+        }
     }
 
     /// Checks that the URL allows writes.

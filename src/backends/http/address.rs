@@ -7,6 +7,7 @@ use url::{Host, Url};
 
 use super::client;
 use super::error::ErrorHints;
+use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
 
 /// Describes the credentials that `auth=` must supply.
@@ -38,6 +39,14 @@ pub(crate) struct Scheme {
     pub key_header: Option<&'static str>,
 }
 
+impl Scheme {
+    /// Parses a URL of this scheme that has no settings.
+    fn bare_url(&self, text: &str) -> Option<Url> {
+        let url = Url::parse(text).ok().filter(|url| url.query().is_none())?;
+        [self.plain, self.tls].contains(&url.scheme()).then_some(url)
+    }
+}
+
 /// Address and connection settings of an HTTP server such as Kubo.
 #[derive(Debug, Clone)]
 pub struct Address {
@@ -64,9 +73,7 @@ impl Address {
     /// Returns a message that describes the problem and how to correct it.
     pub(crate) fn of(scheme: &'static Scheme, url: &Url) -> Result<Self, String> {
         let tls = url.scheme() == scheme.tls;
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         let host = match url.host() {
             Some(Host::Domain(name)) if !name.is_empty() => name.to_ascii_lowercase(),
             Some(Host::Ipv4(ip)) => ip.to_string(),
@@ -91,17 +98,28 @@ impl Address {
         Ok(Self { root: Some(root), ..Self::of(scheme, &location)? })
     }
 
+    /// Parses the value of the setting `key`, which names a further service of a backend.
+    pub(crate) fn of_setting(
+        scheme: &'static Scheme,
+        key: &str,
+        value: &str,
+    ) -> Result<Self, String> {
+        let url =
+            scheme.bare_url(value).ok_or_else(|| format!("{key}={value}: {}", scheme.usage))?;
+        Self::with_root(scheme, &url)
+    }
+
+    /// Parses a server without a folder. Returns `None` for any other text.
+    pub(crate) fn of_server(scheme: &'static Scheme, text: &str) -> Result<Option<Self>, String> {
+        let address = scheme.bare_url(text).map(|url| Self::of(scheme, &url)).transpose()?;
+        Ok(address.filter(|address| address.folder.is_empty()))
+    }
+
     /// Applies a URL parameter. Returns `None` if `key` is not an address setting.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "durable" => match value {
-                "0" | "1" => {
-                    self.durable = value == "1";
-                    Ok(())
-                }
-                _ => Err(format!("durable={value}: write 1 or 0")),
-            },
+            "durable" => flag(key, value).map(|yes| self.durable = yes),
             "ca" if !self.tls => Err(format!("ca= requires {}://", self.scheme.tls)),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,

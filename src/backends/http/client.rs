@@ -318,6 +318,14 @@ where
     response.ok_or_else(late)?.map_err(no_thread)?.map_err(|_| late())?
 }
 
+/// Fails if `url` has a user or a password.
+pub(crate) fn refuse_credentials(url: &url::Url, auth_help: &str) -> Result<(), String> {
+    if url.username().is_empty() && url.password().is_none() {
+        return Ok(());
+    }
+    Err(secret_in_url_error(auth_help))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,9 +3,11 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::stream::{StreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::backends::error::BackendError;
 use crate::types::{Block, Cid};
 
 /// Locks that prevent concurrent uploads of the same block.
@@ -71,4 +73,14 @@ impl FreeSpace {
     pub fn found(&self, bytes: u64) {
         self.0.store(bytes, Ordering::Relaxed);
     }
+}
+
+/// Runs all futures, `at_once` at a time, and then returns their results or the first error. A
+/// failure does not cancel the others, so a retry need not repeat their work.
+pub(crate) async fn all<T, Work>(at_once: usize, work: Vec<Work>) -> Result<Vec<T>, BackendError>
+where
+    Work: Future<Output = Result<T, BackendError>>,
+{
+    let ended: Vec<_> = iter(work).buffered(at_once).collect().await;
+    ended.into_iter().collect()
 }

@@ -15,6 +15,7 @@ use serde::Deserialize;
 
 use super::holder::{Holders, NamePin};
 use crate::backends::backend::ListPage;
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::rpc::Answer;
 use crate::types::Cid;
@@ -167,10 +168,7 @@ impl Listings {
         let Some(text) = from else {
             return self.read_page(store, store.pins().await?, None, limit).await;
         };
-        let not_one = || {
-            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-            BackendError::new(ErrorKind::Invalid, message)
-        };
+        let not_one = || check::invalid_cursor(text);
         let last = text.parse::<Cid>().map_err(|_| not_one())?;
         store.holders().block_of(&last).ok_or_else(not_one)?;
         let kept = self.0.lock().take().filter(|listing| listing.last == last);

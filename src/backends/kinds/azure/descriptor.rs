@@ -1,14 +1,6 @@
 //! The registry entry of the Azure kind.
 
-use std::sync::Arc;
-
-use url::Url;
-
 use super::{AUTH_HELP, AzureSettings};
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::kinds::object::open::open_store;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::registry::kind::BackendKind;
 use crate::backends::registry::setting::Setting;
 
@@ -16,7 +8,7 @@ pub(crate) static KIND: BackendKind = BackendKind::new(
     "azblob",
     &[("azblob", "Azure")],
     "azblob://CONTAINER/PREFIX?account=NAME",
-    parse,
+    |url| Ok(Box::new(AzureSettings::of(url)?)),
 )
 .with_title("Azure", "A container in Azure Blob Storage.")
 .with_address("Container and prefix", "container/cairn")
@@ -36,38 +28,3 @@ const SETTINGS: &[Setting] = &[
     Setting::ENCRYPT,
     Setting::COMPRESS,
 ];
-
-fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
-    Ok(Box::new(AzureSettings::of(url)?))
-}
-
-impl BackendConfig for AzureSettings {
-    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
-    }
-
-    fn check(&self) -> Result<(), String> {
-        Self::check(self)
-    }
-
-    fn default_id(&self) -> String {
-        self.container().to_owned()
-    }
-
-    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
-    }
-
-    fn remote_host(&self) -> Option<String> {
-        (!self.common.is_loopback()).then(|| self.host())
-    }
-
-    fn delays_small_uploads(&self) -> bool {
-        self.common.packs
-    }
-
-    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let (key, packs, pack_size) = (self.key()?, self.common.packs, self.common.pack_size);
-        open_store(move || self.store(key.as_ref()), packs, pack_size, context)
-    }
-}

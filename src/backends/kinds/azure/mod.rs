@@ -8,15 +8,19 @@ mod checksum;
 pub(crate) mod descriptor;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use opendal::services::Azblob;
 use url::Url;
 
 use self::checksum::Md5Transport;
+use super::object::open::open_store;
 use super::object::settings::CommonSettings;
 use super::object::{Description, Store};
+use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::types::Secret;
 
 /// Describes the credentials that `auth=` must supply, for error messages.
@@ -46,9 +50,7 @@ fn is_name(text: &str, lengths: std::ops::RangeInclusive<usize>, more: &str) -> 
 impl AzureSettings {
     /// Parses the container and prefix. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         let container = url.host_str().unwrap_or_default();
         // See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
         if !is_name(container, 3..=63, "-") || url.port().is_some() {
@@ -61,32 +63,8 @@ impl AzureSettings {
         Ok(Self { container: container.to_owned(), common, account: None })
     }
 
-    /// Applies a URL parameter. Returns `None` if `key` is not an Azure setting.
-    pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
-            "account" if is_name(value, 3..=24, "") => {
-                self.account = Some(value.to_owned());
-                Ok(())
-            }
-            "account" => Err(format!("account={value}: an account name consists of a-z and 0-9")),
-            _ => return self.common.set(key, value, AUTH_HELP),
-        })
-    }
-
-    /// Checks that an account is set and that the settings are consistent.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        if self.account.is_none() {
-            return Err("the account is missing: add account=NAME".to_owned());
-        }
-        self.common.check()
-    }
-
     fn account(&self) -> &str {
         self.account.as_deref().unwrap_or_default()
-    }
-
-    pub(crate) fn container(&self) -> &str {
-        &self.container
     }
 
     /// Returns the store's host, with the port if it is not the default.
@@ -97,7 +75,8 @@ impl AzureSettings {
     /// Returns a string that identifies the backend, independent of credentials and access
     /// settings.
     pub(crate) fn identity(&self) -> String {
-        let (account, prefix) = (self.account(), &self.common.prefix);
+        let account = self.account();
+        let prefix = &self.common.prefix;
         format!("{}/{account}/{}/{prefix}", self.host(), self.container)
     }
 
@@ -182,6 +161,49 @@ impl AzureKey {
     fn of(mut found: BTreeMap<String, Secret>) -> Option<Self> {
         let mut one = |names: &[&str]| names.iter().find_map(|name| found.remove(*name));
         one(&KEY).map(Self::Account).or_else(|| one(&SAS).map(Self::Sas))
+    }
+}
+
+impl BackendConfig for AzureSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Some(match key {
+            "account" if is_name(value, 3..=24, "") => {
+                self.account = Some(value.to_owned());
+                Ok(())
+            }
+            "account" => Err(format!("account={value}: an account name consists of a-z and 0-9")),
+            _ => return self.common.set(key, value, AUTH_HELP),
+        })
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.account.is_none() {
+            return Err("the account is missing: add account=NAME".to_owned());
+        }
+        self.common.check()
+    }
+
+    fn default_id(&self) -> String {
+        self.container.clone()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.common.is_loopback()).then(|| self.host())
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        self.common.packs
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        let key = self.key()?;
+        let packs = self.common.packs;
+        let pack_size = self.common.pack_size;
+        open_store(move || self.store(key.as_ref()), packs, pack_size, context)
     }
 }
 

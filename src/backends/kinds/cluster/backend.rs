@@ -12,7 +12,7 @@ use reqwest::Method;
 use serde::Deserialize;
 
 use super::settings::ClusterSettings;
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::Address;
@@ -366,16 +366,10 @@ impl Backend for ClusterBackend {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            layout: Layout::Blocks,
             // Ranges are sliced from the whole downloaded block.
             range_reads: false,
-            list: true,
-            delete: true,
-            verifies: false,
             durable: self.durable,
-            read_only: self.options.read_only,
-            failure_domain: self.domain.clone(),
-            parallel_puts: 4,
+            ..self.options.capabilities(&self.domain)
         }
     }
 
@@ -390,9 +384,7 @@ impl Backend for ClusterBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        let bytes = self.bytes(cid).await?;
-        let range = check::range(cid, range, bytes.len() as u64)?;
-        Ok(bytes.slice(range.start as usize..range.end as usize))
+        check::slice(cid, range, self.bytes(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {

@@ -1,15 +1,7 @@
 //! The registry entry of the IPFS Cluster kind.
 
-use std::sync::Arc;
-
-use url::Url;
-
-use super::backend::ClusterBackend;
 use super::settings::ClusterSettings;
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
 use crate::backends::http::address::AUTH_HELP;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::registry::kind::BackendKind;
 use crate::backends::registry::setting::Setting;
 
@@ -17,7 +9,7 @@ pub(crate) static KIND: BackendKind = BackendKind::new(
     "cluster",
     &[("ipfs-cluster", "HTTP"), ("ipfs-cluster+https", "HTTPS")],
     "ipfs-cluster://HOST:9094",
-    parse,
+    |url| Ok(Box::new(ClusterSettings::of(url)?)),
 )
 .with_title("IPFS Cluster", "A cluster of IPFS nodes, through the REST API of one peer.")
 .with_address("Host, port and folder", "127.0.0.1:9094/cairn")
@@ -56,40 +48,3 @@ const SETTINGS: &[Setting] = &[
     Setting::ENCRYPT,
     Setting::COMPRESS,
 ];
-
-fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
-    Ok(Box::new(ClusterSettings::of(url)?))
-}
-
-impl BackendConfig for ClusterSettings {
-    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
-    }
-
-    fn check(&self) -> Result<(), String> {
-        Self::check(self)
-    }
-
-    fn default_id(&self) -> String {
-        self.slug().to_owned()
-    }
-
-    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.is_same_place(other))
-    }
-
-    fn remote_host(&self) -> Option<String> {
-        (!self.is_loopback()).then(|| self.host().to_owned())
-    }
-
-    fn exposure(&self) -> Option<&'static str> {
-        Some(
-            "by default the Kubo nodes of a cluster announce and serve every block to the IPFS \
-             network",
-        )
-    }
-
-    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        Ok(Arc::new(ClusterBackend::open(&self, context.options, context.create)?))
-    }
-}

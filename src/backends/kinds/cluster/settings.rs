@@ -1,14 +1,20 @@
 //! Parses IPFS Cluster URLs: `ipfs-cluster://HOST:9094/FOLDER?...`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use url::Url;
 
+use super::backend::ClusterBackend;
 use super::error::HINTS;
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
 use crate::backends::http::address::{AUTH_HELP, Address, Scheme};
 use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
+use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
 use crate::types::input::duration::parse_duration;
 
@@ -70,66 +76,14 @@ impl ClusterSettings {
         })
     }
 
-    /// Applies a URL parameter. Returns `None` if `key` is not a cluster parameter.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
-            "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
-            "kubo_auth" => client::auth(value, AUTH_HELP)
-                .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| format!("kubo_{why}")),
-            "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),
-            "replication_max" => copies(key, value).map(|n| self.replication_max = Some(n)),
-            "allocations" => peers(value).map(|peers| self.allocations = peers),
-            "peer" => match peers(value).as_deref() {
-                Ok([peer]) => {
-                    self.peer = Some(peer.clone());
-                    Ok(())
-                }
-                _ => Err(format!("peer={value}: write the id of one cluster peer")),
-            },
-            "metadata" => pairs(value).map(|pairs| self.metadata = pairs),
-            "expire_in" => expiry(value).map(|time| self.expire_in = Some(time)),
-            "fetch" => match value {
-                "0" | "1" => {
-                    self.fetch = value == "1";
-                    Ok(())
-                }
-                _ => Err(format!("fetch={value}: write 1 or 0")),
-            },
-            _ => return self.address.set(key, value),
-        })
-    }
-
-    /// Checks that the parameters are consistent with each other.
-    ///
-    /// # Errors
-    /// Returns a message that describes the conflict and how to resolve it.
-    pub fn check(&self) -> Result<(), String> {
-        let chosen = self.replication_min.is_some()
-            || self.replication_max.is_some()
-            || !self.allocations.is_empty();
-        if self.peer.is_some() && chosen {
-            let text = "peer= selects the only peer that stores the blocks: remove replication_min=, \
-                 replication_max= and allocations=";
-            return Err(text.into());
-        }
-        let (min, max) = self.copies();
-        if max >= 0 && !(0..=max).contains(&min) {
-            return Err(format!(
-                "replication_min={min} conflicts with replication_max={max}: the maximum must be \
-                 at least the minimum, or -1 (all peers)"
-            ));
-        }
-        Ok(())
-    }
-
     /// Returns the minimum and maximum replication factor, where 0 means the cluster's default and
     /// -1 means every peer. If only one is set, it is used for both.
     pub(super) fn copies(&self) -> (i64, i64) {
         if self.peer.is_some() {
             return (1, 1);
         }
-        let (min, max) = (self.replication_min, self.replication_max);
+        let min = self.replication_min;
+        let max = self.replication_max;
         (min.or(max).unwrap_or(0), max.or(min).unwrap_or(0))
     }
 
@@ -173,37 +127,13 @@ impl ClusterSettings {
         }
         options
     }
-
-    /// Returns a default backend ID.
-    pub fn slug(&self) -> &str {
-        self.address.slug()
-    }
-
-    /// Returns the host of the REST API.
-    pub fn host(&self) -> &str {
-        self.address.host()
-    }
-
-    /// Returns whether the REST API is on a loopback address.
-    pub fn is_loopback(&self) -> bool {
-        self.address.is_loopback()
-    }
-
-    /// Returns whether both settings address the same folder on the same peer.
-    pub fn is_same_place(&self, other: &Self) -> bool {
-        self.address.is_same_place(&other.address)
-    }
 }
 
 fn kubos(value: &str) -> Result<Vec<Address>, String> {
-    let usage = || format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list");
-    let one = |text: &str| {
-        let url = Url::parse(text).map_err(|_| usage())?;
-        if ![KUBO.plain, KUBO.tls].contains(&url.scheme()) || url.query().is_some() {
-            return Err(usage());
-        }
-        let address = Address::of(&KUBO, &url)?;
-        if address.folder.is_empty() { Ok(address) } else { Err(usage()) }
+    let one = |text| {
+        Address::of_server(&KUBO, text)?.ok_or_else(|| {
+            format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list")
+        })
     };
     let all = value.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
     if all.len() > KUBOS_MAX {
@@ -248,6 +178,73 @@ fn expiry(value: &str) -> Result<Duration, String> {
     let time = parse_duration(value).ok();
     time.filter(|time| *time >= Duration::from_mins(1))
         .ok_or_else(|| format!("expire_in={value}: write a duration of at least 1m, such as 30d"))
+}
+
+impl BackendConfig for ClusterSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Some(match key {
+            "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
+            "kubo_auth" => client::auth(value, AUTH_HELP)
+                .map(|source| self.kubo_auth = Some(source))
+                .map_err(|why| format!("kubo_{why}")),
+            "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),
+            "replication_max" => copies(key, value).map(|n| self.replication_max = Some(n)),
+            "allocations" => peers(value).map(|peers| self.allocations = peers),
+            "peer" => match peers(value).as_deref() {
+                Ok([peer]) => {
+                    self.peer = Some(peer.clone());
+                    Ok(())
+                }
+                _ => Err(format!("peer={value}: write the id of one cluster peer")),
+            },
+            "metadata" => pairs(value).map(|pairs| self.metadata = pairs),
+            "expire_in" => expiry(value).map(|time| self.expire_in = Some(time)),
+            "fetch" => flag(key, value).map(|yes| self.fetch = yes),
+            _ => return self.address.set(key, value),
+        })
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let chosen = self.replication_min.is_some()
+            || self.replication_max.is_some()
+            || !self.allocations.is_empty();
+        if self.peer.is_some() && chosen {
+            let text = "peer= selects the only peer that stores the blocks: remove replication_min=, \
+                 replication_max= and allocations=";
+            return Err(text.into());
+        }
+        let (min, max) = self.copies();
+        if max >= 0 && !(0..=max).contains(&min) {
+            return Err(format!(
+                "replication_min={min} conflicts with replication_max={max}: the maximum must be \
+                 at least the minimum, or -1 (all peers)"
+            ));
+        }
+        Ok(())
+    }
+
+    fn default_id(&self) -> String {
+        self.address.slug().to_owned()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.address.is_same_place(&other.address))
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.address.is_loopback()).then(|| self.address.host().to_owned())
+    }
+
+    fn exposure(&self) -> Option<&'static str> {
+        Some(
+            "by default the Kubo nodes of a cluster announce and serve every block to the IPFS \
+             network",
+        )
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        Ok(Arc::new(ClusterBackend::open(&self, context.options, context.create)?))
+    }
 }
 
 #[cfg(test)]
@@ -332,10 +329,10 @@ mod tests {
             ["ipfs://a:5001", "ipfs+https://b:7"]
         );
         let one = settings("ipfs-cluster://127.0.0.1/x").unwrap();
-        assert!(one.is_same_place(&settings("ipfs-cluster://localhost:9094/x?fetch=1").unwrap()));
-        assert!(!one.is_same_place(&settings("ipfs-cluster://localhost:9094/y").unwrap()));
+        assert!(one.is_same_storage(&settings("ipfs-cluster://localhost:9094/x?fetch=1").unwrap()));
+        assert!(!one.is_same_storage(&settings("ipfs-cluster://localhost:9094/y").unwrap()));
         assert_eq!(
-            (one.slug(), one.address.shown().as_str()),
+            (one.default_id().as_str(), one.address.shown().as_str()),
             ("x", "ipfs-cluster://127.0.0.1:9094/x")
         );
     }

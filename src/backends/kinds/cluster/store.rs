@@ -9,7 +9,6 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{StreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
@@ -20,6 +19,7 @@ use crate::backends::backend::Presence;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::error::is_absent;
+use crate::backends::ipfs::admission::all;
 use crate::backends::ipfs::car::{form, generations};
 use crate::backends::ipfs::listing::{LENGTH, Pin};
 use crate::types::{Block, Cid, cid};
@@ -36,16 +36,6 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 struct Added {
     #[serde(default)]
     cid: String,
-}
-
-/// Runs all futures, `at_once` at a time, and then returns their results or the first error. A
-/// failure does not cancel the others, so a retry need not repeat their work.
-async fn all<T, Work>(at_once: usize, work: Vec<Work>) -> Result<Vec<T>, BackendError>
-where
-    Work: Future<Output = Result<T, BackendError>>,
-{
-    let ended: Vec<_> = iter(work).buffered(at_once).collect().await;
-    ended.into_iter().collect()
 }
 
 /// Returns whether `error` means that a Kubo node is unreachable or timed out.

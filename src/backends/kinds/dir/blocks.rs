@@ -406,8 +406,7 @@ impl Blocks {
         let fail = |errno| self.root_dir.fail("list the blocks of", errno);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
-            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-            return Err(BackendError::new(ErrorKind::Invalid, message));
+            return Err(check::invalid_cursor(text));
         }
         let after = from.map(|text| (shard_of(text), text));
         let mut page = ListPage::default();

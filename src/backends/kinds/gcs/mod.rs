@@ -8,14 +8,19 @@
 
 pub(crate) mod descriptor;
 
+use std::sync::Arc;
+
 use ::cid::multibase::Base;
 use opendal::services::Gcs;
 use url::Url;
 
+use super::object::open::open_store;
 use super::object::settings::{CommonSettings, flag, is_plain};
 use super::object::{Description, Store, VersionTags};
+use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::types::Secret;
 
 /// Describes the credentials that `auth=` must supply, for error messages.
@@ -37,9 +42,7 @@ pub(crate) struct GoogleSettings {
 impl GoogleSettings {
     /// Parses the bucket and prefix. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         let bucket = url.host_str().unwrap_or_default();
         // Names with dots may have up to 222 characters (see "About Cloud Storage buckets").
         let fits = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
@@ -51,33 +54,6 @@ impl GoogleSettings {
         }
         let common = CommonSettings::of(url)?;
         Ok(Self { bucket: bucket.to_owned(), common, anonymous: false, storage_class: None })
-    }
-
-    /// Applies a URL parameter. Returns `None` if `key` is not a GCS setting.
-    pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
-            "anonymous" => flag(key, value).map(|yes| self.anonymous = yes),
-            "storage_class" if CLASSES.contains(&value) => {
-                self.storage_class = Some(value.to_owned());
-                Ok(())
-            }
-            "storage_class" => {
-                Err(format!("storage_class={value}: write one of {}", CLASSES.join(", ")))
-            }
-            _ => return self.common.set(key, value, AUTH_HELP),
-        })
-    }
-
-    /// Validates combinations of settings.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        if self.anonymous && self.common.auth.is_some() {
-            return Err("anonymous=1 conflicts with auth=: remove one of them".into());
-        }
-        self.common.check()
-    }
-
-    pub(crate) fn bucket(&self) -> &str {
-        &self.bucket
     }
 
     /// Returns the store's host, with the port if it is not the default.
@@ -158,5 +134,51 @@ impl GoogleSettings {
             }
             None => Ok(None),
         }
+    }
+}
+
+impl BackendConfig for GoogleSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Some(match key {
+            "anonymous" => flag(key, value).map(|yes| self.anonymous = yes),
+            "storage_class" if CLASSES.contains(&value) => {
+                self.storage_class = Some(value.to_owned());
+                Ok(())
+            }
+            "storage_class" => {
+                Err(format!("storage_class={value}: write one of {}", CLASSES.join(", ")))
+            }
+            _ => return self.common.set(key, value, AUTH_HELP),
+        })
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.anonymous && self.common.auth.is_some() {
+            return Err("anonymous=1 conflicts with auth=: remove one of them".into());
+        }
+        self.common.check()
+    }
+
+    fn default_id(&self) -> String {
+        self.bucket.clone()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.common.is_loopback()).then(|| self.host())
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        self.common.packs
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        let key = self.key()?;
+        let packs = self.common.packs;
+        let pack_size = self.common.pack_size;
+        open_store(move || self.store(key.as_ref()), packs, pack_size, context)
     }
 }

@@ -328,14 +328,10 @@ impl Backend for KuboBackend {
             layout: Layout::Batches,
             // Ranges are sliced from the whole downloaded block.
             range_reads: false,
-            list: true,
-            delete: true,
-            verifies: false,
             durable: self.durable,
-            read_only: self.options.read_only,
-            failure_domain: self.domain.clone(),
             // Kubo creates pins one at a time, but writes the blocks of other puts meanwhile.
             parallel_puts: 4,
+            ..self.options.capabilities(&self.domain)
         }
     }
 
@@ -370,9 +366,7 @@ impl Backend for KuboBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        let bytes = self.rpc.bytes(cid).await?;
-        let range = check::range(cid, range, bytes.len() as u64)?;
-        Ok(bytes.slice(range.start as usize..range.end as usize))
+        check::slice(cid, range, self.rpc.bytes(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::inventory::Row;
 use crate::backends::backend::ListPage;
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::{Index, label};
 use crate::types::{Cid, cid};
@@ -102,10 +103,7 @@ impl InventoryIndex {
     /// Lists up to `limit` blocks in digest order, starting after the cursor `after`. An empty
     /// cursor starts at the first block.
     pub fn page(&self, after: &str, limit: usize) -> Result<ListPage, BackendError> {
-        let refuse = |_| {
-            let message = format!("`{}` is not a valid page cursor", after.escape_debug());
-            BackendError::new(ErrorKind::Invalid, message)
-        };
+        let refuse = |_| check::invalid_cursor(after);
         let after: Option<Cid> =
             if after.is_empty() { None } else { Some(after.parse().map_err(refuse)?) };
         let blocks = self.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;

@@ -14,7 +14,7 @@ use super::capacity;
 use super::capacity::Counter;
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
 use crate::backends::error::BackendError;
 use crate::backends::http::client;
 use crate::backends::journal::JournalStore;
@@ -97,16 +97,9 @@ impl Backend for ObjectBackend {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            layout: Layout::Blocks,
-            range_reads: true,
-            list: true,
-            delete: true,
-            // The store verifies a checksum of the uploaded bytes, but not their CID.
-            verifies: false,
             durable: self.bucket.store.durable,
-            read_only: self.options.read_only,
-            failure_domain: self.options.domain_or(&self.bucket.store.about.domain),
             parallel_puts: if self.bucket.store.is_filesystem { 8 } else { CONCURRENCY },
+            ..self.options.capabilities(&self.bucket.store.about.domain)
         }
     }
 

@@ -297,8 +297,7 @@ impl Bucket {
         let fail = |error| self.fail("list the blocks of", error);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
-            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-            return Err(BackendError::new(ErrorKind::Invalid, message));
+            return Err(check::invalid_cursor(text));
         }
         let mut page = ListPage::default();
         let mut listing = self.after(BLOCKS, from.map(key_of), limit).await.map_err(fail)?;

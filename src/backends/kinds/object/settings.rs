@@ -53,9 +53,7 @@ pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
 /// Like [`endpoint`], but allows a path.
 fn server(value: &str, auth_help: &str) -> Result<Url, String> {
     let Ok(url) = Url::parse(value) else { return Err(wrong("is not a URL")) };
-    if !url.username().is_empty() || url.password().is_some() {
-        return Err(client::secret_in_url_error(auth_help));
-    }
+    client::refuse_credentials(&url, auth_help)?;
     if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
         return Err(wrong("is not http or https"));
     }

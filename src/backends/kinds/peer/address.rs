@@ -30,9 +30,7 @@ impl Address {
     /// # Errors
     /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self, String> {
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         let write = "write cairn://HOST:7180, where `cairn serve` listens";
         let name = url.host_str().filter(|name| !name.is_empty()).ok_or(write)?;
         let host = Host::parse(&name.to_ascii_lowercase()).map_err(|_| write)?;

@@ -178,14 +178,9 @@ impl Account for PinataAccount {
             layout: Layout::Packs,
             // Ranges are sliced from the whole downloaded block.
             range_reads: false,
-            list: true,
-            delete: true,
-            verifies: false,
             // Pinata is trusted to keep the data that it reports as stored.
             durable: true,
-            read_only: self.options.read_only,
-            failure_domain: self.domain.clone(),
-            parallel_puts: 4,
+            ..self.options.capabilities(&self.domain)
         }
     }
 

@@ -41,7 +41,7 @@ pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
-    answer: of_gateway,
+    answer: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
     refused: "nothing is listening: check gateway=",
     denied: "the gateway denied access: check that it belongs to the account; if it has a gateway \
          key, set gateway_auth=file:/path",
@@ -103,10 +103,6 @@ fn of_answer(
     error
 }
 
-fn of_gateway(at: &str, status: StatusCode, retry_after_ms: Option<u64>, _: &[u8]) -> BackendError {
-    of_gateway_status(&GATEWAY_HINTS, at, status, retry_after_ms)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,7 +133,8 @@ mod tests {
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
             assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
-        let gone = |status| of_gateway("h", StatusCode::from_u16(status).unwrap(), None, b"");
+        let gone =
+            |status| (GATEWAY_HINTS.answer)("h", StatusCode::from_u16(status).unwrap(), None, b"");
         assert!([404, 410, 412].iter().all(|status| gone(*status).kind == ErrorKind::NotFound));
         assert!(gone(403).message.contains("gateway_auth="));
         assert!(is_refused(&gone(403)) && !is_refused(&gone(401)) && !is_refused(&gone(404)));

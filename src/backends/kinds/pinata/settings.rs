@@ -1,11 +1,17 @@
 //! Parses Pinata URLs: `pinata://FOLDER?auth=..&gateway=..`.
 
+use std::sync::Arc;
+
 use url::Url;
 
+use super::account;
 use super::error::{API_HINTS, GATEWAY_HINTS, UPLOAD_HINTS};
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
 use crate::backends::http::address::{Address, Scheme, folder};
 use crate::backends::http::client;
 use crate::backends::http::error::ErrorHints;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::runtime::SecretSource;
 
 /// Describes the secret that `auth=` supplies, for error messages.
@@ -62,9 +68,7 @@ impl PinataSettings {
     /// # Errors
     /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self, String> {
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         if url.port().is_some() || !url.path().trim_matches('/').is_empty() {
             return Err(
                 "write pinata://FOLDER, or pinata:// alone; use api= for a different API address"
@@ -75,48 +79,13 @@ impl PinataSettings {
             .map_err(|why| format!("the folder after pinata:// {why}"))?;
         Ok(Self {
             folder,
-            api: address(&API, "api", "https://api.pinata.cloud/v3")?,
-            uploads: address(&UPLOADS, "uploads", "https://uploads.pinata.cloud/v3")?,
+            api: Address::of_setting(&API, "api", "https://api.pinata.cloud/v3")?,
+            uploads: Address::of_setting(&UPLOADS, "uploads", "https://uploads.pinata.cloud/v3")?,
             gateway: None,
             auth: None,
             gateway_auth: None,
             ca: None,
         })
-    }
-
-    /// Applies a URL parameter. Returns `None` if `key` is not a Pinata parameter.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
-            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "gateway_auth" => client::auth(value, "a gateway key")
-                .map(|source| self.gateway_auth = Some(source))
-                .map_err(|why| format!("gateway_{why}")),
-            "gateway" => address(&GATEWAY, key, value).map(|at| self.gateway = Some(at)),
-            "api" => address(&API, key, value).map(|at| self.api = at),
-            "uploads" => address(&UPLOADS, key, value).map(|at| self.uploads = at),
-            "ca" => client::ca(value).map(|path| self.ca = Some(path)),
-            _ => return None,
-        })
-    }
-
-    /// Checks that the required `auth=` and `gateway=` parameters are set.
-    ///
-    /// # Errors
-    /// Returns a message that describes the parameter to add.
-    pub fn check(&self) -> Result<(), String> {
-        if self.auth.is_none() {
-            return Err(format!(
-                "credentials are required: supply {AUTH_HELP} with auth=file:/path (of mode \
-                 0600), auth=env:NAME or auth=command:PROGRAM"
-            ));
-        }
-        if self.gateway.is_none() {
-            return Err(
-                "reads require the account's gateway: set gateway=https://NAME.mypinata.cloud"
-                    .to_owned(),
-            );
-        }
-        Ok(())
     }
 
     fn with_access(&self, address: &Address, auth: Option<&SecretSource>) -> Address {
@@ -140,21 +109,6 @@ impl PinataSettings {
         Ok(self.with_access(gateway, self.gateway_auth.as_ref()))
     }
 
-    /// Returns a default backend ID: the folder, or `pinata` if it is empty.
-    pub fn slug(&self) -> &str {
-        if self.folder.is_empty() { API.id } else { &self.folder }
-    }
-
-    /// Returns the host of the Files API.
-    pub fn host(&self) -> &str {
-        self.api.host()
-    }
-
-    /// Returns whether the Files API is on a loopback address.
-    pub fn is_loopback(&self) -> bool {
-        self.api.is_loopback()
-    }
-
     /// Returns the default failure domain, derived from the API address.
     pub(super) fn failure_domain(&self) -> String {
         self.api.failure_domain()
@@ -164,21 +118,68 @@ impl PinataSettings {
     pub(super) fn shown(&self) -> String {
         format!("pinata://{} ({})", self.folder, self.api.shown())
     }
-
-    /// Returns whether both settings address the same folder at the same API endpoint. The account
-    /// behind a token is unknown, so folders in different accounts need different names.
-    pub fn is_same_place(&self, other: &Self) -> bool {
-        self.folder == other.folder && self.api.is_same_place(&other.api)
-    }
 }
 
-fn address(scheme: &'static Scheme, key: &str, value: &str) -> Result<Address, String> {
-    let usage = || format!("{key}={value}: {}", scheme.usage);
-    let url = Url::parse(value).map_err(|_| usage())?;
-    if ![scheme.plain, scheme.tls].contains(&url.scheme()) || url.query().is_some() {
-        return Err(usage());
+impl BackendConfig for PinataSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Some(match key {
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
+            "gateway_auth" => client::auth(value, "a gateway key")
+                .map(|source| self.gateway_auth = Some(source))
+                .map_err(|why| format!("gateway_{why}")),
+            "gateway" => {
+                Address::of_setting(&GATEWAY, key, value).map(|at| self.gateway = Some(at))
+            }
+            "api" => Address::of_setting(&API, key, value).map(|at| self.api = at),
+            "uploads" => Address::of_setting(&UPLOADS, key, value).map(|at| self.uploads = at),
+            "ca" => client::ca(value).map(|path| self.ca = Some(path)),
+            _ => return None,
+        })
     }
-    Address::with_root(scheme, &url)
+
+    fn check(&self) -> Result<(), String> {
+        if self.auth.is_none() {
+            return Err(format!(
+                "credentials are required: supply {AUTH_HELP} with auth=file:/path (of mode \
+                 0600), auth=env:NAME or auth=command:PROGRAM"
+            ));
+        }
+        if self.gateway.is_none() {
+            return Err(
+                "reads require the account's gateway: set gateway=https://NAME.mypinata.cloud"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    fn default_id(&self) -> String {
+        if self.folder.is_empty() { API.id } else { &self.folder }.to_owned()
+    }
+
+    /// The account behind a token is unknown, so folders in different accounts need different
+    /// names.
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other
+            .downcast_ref::<Self>()
+            .is_some_and(|other| self.folder == other.folder && self.api.is_same_place(&other.api))
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.api.is_loopback()).then(|| self.api.host().to_owned())
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        true
+    }
+
+    fn exposure(&self) -> Option<&'static str> {
+        Some("a pinning service announces and serves every block to the IPFS network")
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        Ok(Arc::new(account::open(&self, context.options, context.cache_dir)?))
+    }
 }
 
 #[cfg(test)]
@@ -204,17 +205,17 @@ mod tests {
         assert_eq!(one.shown(), "pinata://photos (https://api.pinata.cloud:443/v3)");
         assert_eq!(one.uploads().shown(), "https://uploads.pinata.cloud:443/v3");
         assert_eq!(one.gateway().unwrap().shown(), "https://a.mypinata.cloud:443");
-        assert_eq!((one.slug(), one.host()), ("photos", "api.pinata.cloud"));
-        assert!(one.gateway().unwrap().ca.is_some() && !one.is_loopback());
+        assert_eq!((one.default_id().as_str(), one.api.host()), ("photos", "api.pinata.cloud"));
+        assert!(one.gateway().unwrap().ca.is_some() && !one.api.is_loopback());
         let bare = settings(
             "pinata://?auth=file:/jwt&gateway=http://127.0.0.1:8080&api=http://127.0.0.1:1/v3\
              &uploads=http://127.0.0.1:1/v3",
         )
         .unwrap();
-        assert_eq!((bare.slug(), bare.is_loopback()), ("pinata", true));
-        assert!(!one.is_same_place(&bare));
+        assert_eq!((bare.default_id().as_str(), bare.api.is_loopback()), ("pinata", true));
+        assert!(!one.is_same_storage(&bare));
         let same = settings("pinata://photos?auth=env:B&gateway=https://b.mypinata.cloud").unwrap();
-        assert!(one.is_same_place(&same));
+        assert!(one.is_same_storage(&same));
     }
 
     #[test]

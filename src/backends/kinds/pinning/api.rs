@@ -8,8 +8,8 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use super::backend::PinningBackend;
-use super::error::is_gone;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::listing::LENGTH;
 use crate::types::{Cid, Timestamp};
 
@@ -236,7 +236,7 @@ impl PinningBackend {
         let path = path_of(&request.requestid);
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
             Ok(response) => response.whole(1 << 16).await.map(drop),
-            Err(error) if is_gone(&error) => Ok(()),
+            Err(error) if is_absent(&error) => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 
 use super::api::Filter;
 use super::settings::PinningSettings;
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::Address;
@@ -196,17 +196,11 @@ impl Backend for PinningBackend {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            layout: Layout::Blocks,
             // Ranges are sliced from the whole downloaded block.
             range_reads: false,
-            list: true,
-            delete: true,
-            verifies: false,
             // The service is trusted to keep the data that it reports as pinned.
             durable: true,
-            read_only: self.options.read_only,
-            failure_domain: self.domain.clone(),
-            parallel_puts: 4,
+            ..self.options.capabilities(&self.domain)
         }
     }
 
@@ -221,9 +215,7 @@ impl Backend for PinningBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        let bytes = self.bytes(cid).await?;
-        let range = check::range(cid, range, bytes.len() as u64)?;
-        Ok(bytes.slice(range.start as usize..range.end as usize))
+        check::slice(cid, range, self.bytes(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {

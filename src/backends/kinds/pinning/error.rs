@@ -28,7 +28,7 @@ pub(super) static HINTS: ErrorHints = ErrorHints {
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
-    answer: of_gateway,
+    answer: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
     refused: "nothing is listening: check gateway=",
     denied: "the gateway denied access: set gateway= to one that serves blocks without \
          authentication",
@@ -48,11 +48,6 @@ struct Answer {
 struct Reason {
     reason: String,
     details: String,
-}
-
-/// Returns whether `error` means that the pin request being queried or deleted does not exist.
-pub(super) fn is_gone(error: &BackendError) -> bool {
-    error.kind == ErrorKind::NotFound
 }
 
 fn of_answer(
@@ -85,10 +80,6 @@ fn of_answer(
     };
     error.message = format!("{at} answered {status}: {}{advice}", said(&reported));
     error
-}
-
-fn of_gateway(at: &str, status: StatusCode, retry_after_ms: Option<u64>, _: &[u8]) -> BackendError {
-    of_gateway_status(&GATEWAY_HINTS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]
@@ -139,7 +130,9 @@ mod tests {
             assert!(error.message.contains(reason) && error.message.contains(hint), "{error}");
             assert_eq!(error.retry_after_ms, (status == 429).then_some(7000));
         }
-        let gone = |status| of_gateway("h", StatusCode::from_u16(status).unwrap(), None, b"").kind;
+        let gone = |status| {
+            (GATEWAY_HINTS.answer)("h", StatusCode::from_u16(status).unwrap(), None, b"").kind
+        };
         assert!([404, 410, 412].iter().all(|status| gone(*status) == ErrorKind::NotFound));
         assert_eq!(gone(403), ErrorKind::Denied);
     }

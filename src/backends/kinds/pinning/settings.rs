@@ -1,11 +1,18 @@
 //! Parses pinning service URLs: `pinning+https://HOST/ROOT?kubo=..&gateway=..`.
 
+use std::sync::Arc;
+
 use url::Url;
 
+use super::backend::PinningBackend;
 use super::error::{GATEWAY_HINTS, HINTS};
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
 use crate::backends::http::address::{AUTH_HELP, Address, Scheme, folder};
 use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
+use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
 
 /// URL scheme and defaults of the Pinning Service API.
@@ -53,43 +60,6 @@ impl PinningSettings {
         Ok(Self { address, kubo: None, kubo_auth: None, gateway: None, keep: false })
     }
 
-    /// Applies a URL parameter. Returns `None` if `key` is not a pinning service parameter.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
-            "folder" => folder(value)
-                .map(|folder| self.address.folder = folder)
-                .map_err(|why| format!("folder={value}: it {why}")),
-            "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
-            "kubo_auth" => client::auth(value, AUTH_HELP)
-                .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| format!("kubo_{why}")),
-            "gateway" => gateway(value).map(|gateway| self.gateway = Some(gateway)),
-            "keep" => match value {
-                "0" | "1" => {
-                    self.keep = value == "1";
-                    Ok(())
-                }
-                _ => Err(format!("keep={value}: write 1 or 0")),
-            },
-            // Durability is the service's responsibility and cannot be overridden.
-            "durable" => return None,
-            _ => return self.address.set(key, value),
-        })
-    }
-
-    /// Checks that the required `gateway=` parameter is set.
-    ///
-    /// # Errors
-    /// Returns a message that describes the parameter to add.
-    pub fn check(&self) -> Result<(), String> {
-        if self.gateway.is_some() {
-            return Ok(());
-        }
-        Err("a pinning service does not serve blocks: set gateway=https://HOST to one of its \
-             gateways, for reads and verification"
-            .to_owned())
-    }
-
     /// Returns the address of the staging node, with a folder reserved for staging.
     pub(super) fn kubo(&self) -> Result<Address, String> {
         let mut kubo = match &self.kubo {
@@ -110,46 +80,61 @@ impl PinningSettings {
         gateway.ca.clone_from(&self.address.ca);
         Ok(gateway)
     }
-
-    /// Returns a default backend ID.
-    pub fn slug(&self) -> &str {
-        self.address.slug()
-    }
-
-    /// Returns the host of the service.
-    pub fn host(&self) -> &str {
-        self.address.host()
-    }
-
-    /// Returns whether the service is on a loopback address.
-    pub fn is_loopback(&self) -> bool {
-        self.address.is_loopback()
-    }
-
-    /// Returns whether both settings address the same folder on the same service.
-    pub fn is_same_place(&self, other: &Self) -> bool {
-        self.address.is_same_place(&other.address)
-    }
 }
 
 fn kubo(value: &str) -> Result<Address, String> {
-    let usage =
-        || format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node");
-    let url = Url::parse(value).map_err(|_| usage())?;
-    if ![KUBO.plain, KUBO.tls].contains(&url.scheme()) || url.query().is_some() {
-        return Err(usage());
-    }
-    let address = Address::of(&KUBO, &url)?;
-    if address.folder.is_empty() { Ok(address) } else { Err(usage()) }
+    Address::of_server(&KUBO, value)?.ok_or_else(|| {
+        format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node")
+    })
 }
 
-fn gateway(value: &str) -> Result<Address, String> {
-    let usage = || format!("gateway={value}: {}", GATEWAY.usage);
-    let url = Url::parse(value).map_err(|_| usage())?;
-    if ![GATEWAY.plain, GATEWAY.tls].contains(&url.scheme()) || url.query().is_some() {
-        return Err(usage());
+impl BackendConfig for PinningSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Some(match key {
+            "folder" => folder(value)
+                .map(|folder| self.address.folder = folder)
+                .map_err(|why| format!("folder={value}: it {why}")),
+            "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
+            "kubo_auth" => client::auth(value, AUTH_HELP)
+                .map(|source| self.kubo_auth = Some(source))
+                .map_err(|why| format!("kubo_{why}")),
+            "gateway" => Address::of_setting(&GATEWAY, key, value)
+                .map(|gateway| self.gateway = Some(gateway)),
+            "keep" => flag(key, value).map(|yes| self.keep = yes),
+            // Durability is the service's responsibility and cannot be overridden.
+            "durable" => return None,
+            _ => return self.address.set(key, value),
+        })
     }
-    Address::with_root(&GATEWAY, &url)
+
+    fn check(&self) -> Result<(), String> {
+        if self.gateway.is_some() {
+            return Ok(());
+        }
+        Err("a pinning service does not serve blocks: set gateway=https://HOST to one of its \
+             gateways, for reads and verification"
+            .to_owned())
+    }
+
+    fn default_id(&self) -> String {
+        self.address.slug().to_owned()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.address.is_same_place(&other.address))
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.address.is_loopback()).then(|| self.address.host().to_owned())
+    }
+
+    fn exposure(&self) -> Option<&'static str> {
+        Some("a pinning service announces and serves every block to the IPFS network")
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        Ok(Arc::new(PinningBackend::open(&self, context.options, context.create)?))
+    }
 }
 
 #[cfg(test)]
@@ -175,15 +160,15 @@ mod tests {
         assert_eq!(one.address.shown(), "pinning+https://api.example.org:443/psa/v1?folder=photos");
         assert_eq!(one.kubo().unwrap().shown(), "ipfs+https://kubo.lan:7/service:photos");
         assert_eq!(one.gateway().unwrap().shown(), "https://gw.example.org:443");
-        assert_eq!((one.slug(), one.keep), ("photos", true));
+        assert_eq!((one.default_id().as_str(), one.keep), ("photos", true));
         let plain = settings("pinning+http://127.0.0.1?gateway=http://127.0.0.1:8080").unwrap();
         assert_eq!(plain.address.shown(), "pinning+http://127.0.0.1:9097");
         assert_eq!(plain.kubo().unwrap().shown(), "ipfs://127.0.0.1:5001/service:");
         let same = settings("pinning+http://localhost:9097/?gateway=http://other").unwrap();
-        assert!(plain.is_same_place(&same));
-        assert!(!plain.is_same_place(&one));
+        assert!(plain.is_same_storage(&same));
+        assert!(!plain.is_same_storage(&one));
         let other = settings("pinning+http://localhost:9097/v2?gateway=http://other").unwrap();
-        assert!(!plain.is_same_place(&other));
+        assert!(!plain.is_same_storage(&other));
     }
 
     #[test]

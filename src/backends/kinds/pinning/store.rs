@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::stream::{StreamExt, iter};
 use reqwest::Method;
 use reqwest::header::{ACCEPT, CACHE_CONTROL};
 use serde::Deserialize;
@@ -20,6 +19,7 @@ use crate::backends::backend::{Backend, ListPage, Presence};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::error::is_absent;
+use crate::backends::ipfs::admission::all;
 use crate::backends::ipfs::car::generations;
 use crate::backends::kinds::peer::wire::RAW;
 use crate::runtime::progress::restart_deadline;
@@ -47,15 +47,6 @@ const PAGE_MAX: usize = 1000;
 struct Identity {
     #[serde(default)]
     addresses: Option<Vec<String>>,
-}
-
-/// Runs all futures with bounded concurrency, and then returns their results or the first error.
-async fn all<T, Work>(work: Vec<Work>) -> Result<Vec<T>, BackendError>
-where
-    Work: Future<Output = Result<T, BackendError>>,
-{
-    let ended: Vec<_> = iter(work).buffered(CONCURRENCY).collect().await;
-    ended.into_iter().collect()
 }
 
 /// Returns the most advanced of several requests for the same pin.
@@ -148,7 +139,7 @@ impl PinningBackend {
                 self.ensure_requested(holder, block.data.len() as u64, best(known))
             })
             .collect();
-        let requests = all(queries).await?;
+        let requests = all(CONCURRENCY, queries).await?;
         self.connect_delegates(&requests).await;
         let wanted: HashMap<Cid, u64> =
             due.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
@@ -310,7 +301,7 @@ impl PinningBackend {
             .zip(&holders)
             .map(|(id, holder)| self.presence_of(id, seen.get(holder).and_then(|all| best(all))))
             .collect();
-        all(probes).await
+        all(CONCURRENCY, probes).await
     }
 
     async fn presence_of(
@@ -362,7 +353,8 @@ impl PinningBackend {
                 return Ok(was);
             }
             was = true;
-            all(requests.into_iter().map(|request| self.end(request)).collect()).await?;
+            all(CONCURRENCY, requests.into_iter().map(|request| self.end(request)).collect())
+                .await?;
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message =
                     format!("{}: {} pins did not complete in time", self.at(), seen.len());
@@ -416,8 +408,5 @@ fn cursor(text: &str) -> Result<(i64, Vec<u8>), BackendError> {
         let (at, holder) = text.split_once('.')?;
         Some((at.parse().ok()?, holder.parse::<Cid>().ok()?.to_bytes()))
     };
-    read().ok_or_else(|| {
-        let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-        BackendError::new(ErrorKind::Invalid, message)
-    })
+    read().ok_or_else(|| check::invalid_cursor(text))
 }

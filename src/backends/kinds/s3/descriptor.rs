@@ -1,23 +1,17 @@
 //! The registry entry of the S3 kind.
 
-use std::sync::Arc;
-
-use url::Url;
-
 use super::{AUTH_HELP, S3Settings};
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::kinds::object::open::open_store;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::registry::kind::BackendKind;
 use crate::backends::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind =
-    BackendKind::new("s3", &[("s3", "S3")], "s3://BUCKET/PREFIX", parse)
-        .with_title("S3", "A bucket in Amazon S3 or a compatible store.")
-        .with_address("Bucket and prefix", "bucket/cairn")
-        .with_settings(SETTINGS)
-        .with_auth_help(AUTH_HELP);
+    BackendKind::new("s3", &[("s3", "S3")], "s3://BUCKET/PREFIX", |url| {
+        Ok(Box::new(S3Settings::of(url)?))
+    })
+    .with_title("S3", "A bucket in Amazon S3 or a compatible store.")
+    .with_address("Bucket and prefix", "bucket/cairn")
+    .with_settings(SETTINGS)
+    .with_auth_help(AUTH_HELP);
 
 const SETTINGS: &[Setting] = &[
     Setting::ENDPOINT,
@@ -66,50 +60,3 @@ const SETTINGS: &[Setting] = &[
     Setting::ENCRYPT,
     Setting::COMPRESS,
 ];
-
-fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
-    Ok(Box::new(S3Settings::of(url)?))
-}
-
-impl BackendConfig for S3Settings {
-    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
-    }
-
-    fn check(&self) -> Result<(), String> {
-        Self::check(self)
-    }
-
-    fn default_id(&self) -> String {
-        self.bucket().to_lowercase()
-    }
-
-    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
-    }
-
-    fn remote_host(&self) -> Option<String> {
-        (!self.is_loopback()).then(|| self.host())
-    }
-
-    fn delays_small_uploads(&self) -> bool {
-        self.packs()
-    }
-
-    fn open(
-        self: Box<Self>,
-        mut context: OpenContext<'_>,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
-        let (keys, packs, pack_size) = (self.keys()?, self.packs(), self.pack_size());
-        if self.needs_past_versions(keys.as_ref(), context.deadline)? {
-            context.options.read_only = true;
-            let make_store = move || self.past_store(keys.as_ref());
-            return open_store(make_store, packs, pack_size, context);
-        }
-        let writable = !context.options.read_only;
-        if writable && context.create {
-            self.test_lock(keys.as_ref(), context.deadline)?;
-        }
-        open_store(move || self.store(keys.as_ref(), writable), packs, pack_size, context)
-    }
-}

@@ -9,7 +9,6 @@ pub(crate) mod lock;
 mod versions;
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -23,14 +22,15 @@ use self::credentials::{Credentials, Keys};
 use self::lock::{Lock, LockingTransport, ObjectLock, Renewal, Renewed};
 use self::versions::PastVersions;
 use super::object::adapter::store_of;
-use super::object::settings::{endpoint, flag, host, is_plain, prefix};
+use super::object::open::open_store;
+use super::object::settings::{CommonSettings, endpoint, flag, is_plain};
 use super::object::transport::Transport;
 use super::object::{Description, Store};
+use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
-use crate::backends::layout::pack;
 use crate::backends::notice::Topic;
-use crate::runtime::SecretSource;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::types::Timestamp;
 use crate::types::input::duration::parse_duration;
 use crate::types::input::time::{parse_time, rfc3339};
@@ -80,41 +80,23 @@ enum Checksum {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct S3Settings {
     bucket: String,
-    /// Key prefix without leading or trailing slashes. May be empty.
-    prefix: String,
-    endpoint: Option<Url>,
+    common: CommonSettings,
     region: Option<String>,
     style: Option<Style>,
-    ca: Option<PathBuf>,
     storage_class: Option<String>,
     sse: Option<String>,
     sse_key: Option<String>,
     profile: Option<String>,
-    auth: Option<SecretSource>,
     checksum: Checksum,
-    conditional: bool,
-    packs: bool,
-    pack_size: usize,
     lock: Option<Duration>,
     lock_mode: Option<&'static str>,
     as_of: Option<Timestamp>,
 }
 
 impl S3Settings {
-    /// Returns whether small blocks are grouped into packs (`packs=`).
-    pub(crate) fn packs(&self) -> bool {
-        self.packs
-    }
-
-    pub(crate) fn pack_size(&self) -> usize {
-        self.pack_size
-    }
-
     /// Parses the bucket and prefix. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         if url.port().is_some() {
             return Err("a bucket has no port: write s3://BUCKET/PREFIX?endpoint=http://HOST:PORT"
                 .to_owned());
@@ -134,149 +116,39 @@ impl S3Settings {
         }
         Ok(Self {
             bucket: bucket.to_owned(),
-            prefix: prefix(url)?,
-            endpoint: None,
+            common: CommonSettings::of(url)?,
             region: None,
             style: None,
-            ca: None,
             storage_class: None,
             sse: None,
             sse_key: None,
             profile: None,
-            auth: None,
             checksum: Checksum::Crc32c,
-            conditional: true,
-            packs: true,
-            pack_size: pack::BYTES,
             lock: None,
             lock_mode: None,
             as_of: None,
         })
     }
 
-    /// Applies a URL parameter. Returns `None` if `key` is not an S3 setting.
-    pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        let result = match key {
-            "endpoint" => endpoint(value, AUTH_HELP).map(|url| self.endpoint = Some(url)),
-            "region" if !value.is_empty() && is_plain(value, "-_") => {
-                self.region = Some(value.to_owned());
-                Ok(())
-            }
-            "region" => Err(format!("region={value}: write its name, such as eu-central-1")),
-            "style" => match value {
-                "path" | "virtual" => {
-                    let path = value == "path";
-                    self.style = Some(if path { Style::Path } else { Style::Virtual });
-                    Ok(())
-                }
-                _ => Err(format!("style={value}: write path or virtual")),
-            },
-            "ca" => client::ca(value).map(|path| self.ca = Some(path)),
-            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "profile" if !value.is_empty() && is_plain(value, "-_.@+ ") => {
-                self.profile = Some(value.to_owned());
-                Ok(())
-            }
-            "profile" => Err(format!("profile={value}: write the name of a profile")),
-            "storage_class" if CLASSES.contains(&value) => {
-                self.storage_class = Some(value.to_owned());
-                Ok(())
-            }
-            "storage_class" => Err(format!(
-                "storage_class={value}: write one of {}; objects in archive classes cannot be \
-                 read on demand",
-                CLASSES.join(", ")
-            )),
-            "sse" => match value {
-                "AES256" | "aws:kms" => {
-                    self.sse = Some(value.to_owned());
-                    Ok(())
-                }
-                _ => Err(format!("sse={value}: write AES256 or aws:kms")),
-            },
-            "sse_key" if !value.is_empty() && is_plain(value, "-_:/") => {
-                self.sse_key = Some(value.to_owned());
-                Ok(())
-            }
-            "sse_key" => Err("sse_key= is the id or ARN of a KMS key (not the key)".to_owned()),
-            "checksum" => match value {
-                "crc32c" => Ok(Checksum::Crc32c),
-                "md5" => Ok(Checksum::Md5),
-                "none" => Ok(Checksum::None),
-                _ => Err(format!("checksum={value}: write crc32c, md5 or none")),
-            }
-            .map(|checksum| self.checksum = checksum),
-            // It only accepts a warning.
-            "durable" => flag(key, value).map(drop),
-            "conditional" => flag(key, value).map(|yes| self.conditional = yes),
-            pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
-            "packs" => flag(key, value).map(|yes| self.packs = yes),
-            "lock" => match parse_duration(value) {
-                Ok(period) if LOCK_PERIODS.contains(&period) => Ok(period),
-                _ => Err(format!("lock={value}: write a time from 1d to 10y, such as 30d")),
-            }
-            .map(|period| self.lock = Some(period)),
-            "lock_mode" => match value {
-                "compliance" => Ok("COMPLIANCE"),
-                "governance" => Ok("GOVERNANCE"),
-                _ => Err(format!("lock_mode={value}: write compliance or governance")),
-            }
-            .map(|mode| self.lock_mode = Some(mode)),
-            "as_of" => absolute_time(value).map(|time| self.as_of = Some(time)),
-            _ => return None,
-        };
-        Some(result)
-    }
-
-    /// Validates combinations of settings.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        if self.sse_key.is_some() && self.sse.as_deref() != Some("aws:kms") {
-            return Err("sse_key= needs sse=aws:kms".to_owned());
-        }
-        if self.lock_mode.is_some() && self.lock.is_none() {
-            return Err("lock_mode= needs lock=, such as lock=30d".to_owned());
-        }
-        if self.style() == Style::Virtual && self.bucket.contains('.') {
-            return Err(format!("no certificate covers {}.HOST: write style=path", self.bucket));
-        }
-        if self.ca.is_some() && self.endpoint.as_ref().is_some_and(|url| url.scheme() == "http") {
-            return Err("ca= needs an endpoint with https".to_owned());
-        }
-        Ok(())
-    }
-
     fn style(&self) -> Style {
         // AWS is phasing out path style, while other stores rarely have a DNS name per bucket.
-        let usual = if self.endpoint.is_some() { Style::Path } else { Style::Virtual };
+        let usual = if self.common.endpoint.is_some() { Style::Path } else { Style::Virtual };
         self.style.unwrap_or(usual)
-    }
-
-    pub(crate) fn bucket(&self) -> &str {
-        &self.bucket
     }
 
     /// Returns the store's host, with the port if it is not the default.
     pub(crate) fn host(&self) -> String {
-        let Some(endpoint) = &self.endpoint else { return "s3.amazonaws.com".to_owned() };
-        host(endpoint)
+        self.common.host(|| "s3.amazonaws.com".to_owned())
     }
 
     /// Returns a string that identifies the backend, independent of credentials and access
     /// settings.
     pub(crate) fn identity(&self) -> String {
-        format!("s3://{}/{}/{}", self.host(), self.bucket, self.prefix)
-    }
-
-    /// Returns whether the endpoint is a loopback address.
-    pub(crate) fn is_loopback(&self) -> bool {
-        client::is_loopback(self.endpoint.as_ref().and_then(Url::host))
+        format!("s3://{}/{}/{}", self.host(), self.bucket, self.common.prefix)
     }
 
     fn is_aws(&self) -> bool {
-        let Some(endpoint) = &self.endpoint else { return true };
-        let host = endpoint.host_str().unwrap_or_default();
-        let ours = [".amazonaws.com", ".amazonaws.com.cn"];
-        endpoint.scheme() == "https" && ours.iter().any(|end| host.ends_with(end))
+        self.common.is_at(&[".amazonaws.com", ".amazonaws.com.cn"])
     }
 
     fn region(&self) -> Result<String, BackendError> {
@@ -284,7 +156,7 @@ impl S3Settings {
             let names = ["AWS_REGION", "AWS_DEFAULT_REGION"];
             names.iter().find_map(|name| std::env::var(name).ok()).filter(|name| !name.is_empty())
         };
-        let usual = || match &self.endpoint {
+        let usual = || match &self.common.endpoint {
             Some(url) if url.host_str()?.ends_with(".r2.cloudflarestorage.com") => {
                 Some("auto".to_owned())
             }
@@ -302,8 +174,7 @@ impl S3Settings {
 
     /// Formats the backend's location for display.
     fn location(&self) -> String {
-        let slash = if self.prefix.is_empty() { "" } else { "/" };
-        format!("s3://{}{slash}{} at {}", self.bucket, self.prefix, self.host())
+        self.common.location("s3", &self.bucket, &self.host())
     }
 
     fn description(&self) -> Description {
@@ -331,8 +202,8 @@ impl S3Settings {
         if self.lock.is_some() || self.as_of.is_some() {
             return Ok(None);
         }
-        let (operator, location) =
-            (self.store(self.keys()?.as_ref(), false)?.small, self.location());
+        let operator = self.store(self.keys()?.as_ref(), false)?.small;
+        let location = self.location();
         let read = move || async move { lock::read_record(&operator, &location).await };
         client::block_on_open(&self.location(), deadline, read)
     }
@@ -359,12 +230,12 @@ impl S3Settings {
         writable: bool,
     ) -> Result<(Store, Option<ObjectLock>), BackendError> {
         let region = self.region()?;
-        let endpoint = match &self.endpoint {
+        let endpoint = match &self.common.endpoint {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),
             None if region.starts_with("cn-") => format!("https://s3.{region}.amazonaws.com.cn"),
             None => format!("https://s3.{region}.amazonaws.com"),
         };
-        let transport = Transport::open(self.ca.as_deref(), self.is_loopback())
+        let transport = Transport::open(self.common.ca.as_deref(), self.common.is_loopback())
             .map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
         let credentials = || Credentials::new(keys, self.profile.as_deref(), self.is_aws());
         let locking = self.lock.filter(|_| writable).map(|period| {
@@ -388,12 +259,13 @@ impl S3Settings {
             })
         };
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let (small, blocks) = (made(None)?, made(self.storage_class.as_deref())?);
+        let small = made(None)?;
+        let blocks = made(self.storage_class.as_deref())?;
         let lock = locking.map(|locking| ObjectLock::new(locking, small.clone(), self.location()));
         let store = Store {
             blocks,
             min_class_bytes: MIN_BILLED_BYTES,
-            conditional: self.conditional,
+            conditional: self.common.conditional,
             checksums: transport.checksums,
             sends_checksums: self.checksum != Checksum::None,
             ..Store::new(small, self.description(), transport.notices)
@@ -407,8 +279,8 @@ impl S3Settings {
             Style::Path => format!("{endpoint}/{}", self.bucket),
             Style::Virtual => endpoint.replacen("//", &format!("//{}.", self.bucket), 1),
         };
-        let slash = if self.prefix.is_empty() { "" } else { "/" };
-        format!("{bucket}/{}{slash}", percent_encode_path(&self.prefix))
+        let slash = if self.common.prefix.is_empty() { "" } else { "/" };
+        format!("{bucket}/{}{slash}", percent_encode_path(&self.common.prefix))
     }
 
     fn past_versions(&self, keys: Option<&Keys>) -> Result<PastVersions, BackendError> {
@@ -449,7 +321,7 @@ impl S3Settings {
     fn builder(&self, region: &str, endpoint: &str) -> S3 {
         let mut builder = S3::default()
             .bucket(&self.bucket)
-            .root(&format!("/{}", self.prefix))
+            .root(&format!("/{}", self.common.prefix))
             .region(region)
             .endpoint(endpoint);
         if self.style() == Style::Virtual {
@@ -466,10 +338,10 @@ impl S3Settings {
         if let Some(key) = &self.sse_key {
             builder = builder.server_side_encryption_aws_kms_key_id(key);
         }
-        if !self.is_aws() || self.auth.is_some() {
+        if !self.is_aws() || self.common.auth.is_some() {
             builder = builder.disable_ec2_metadata();
         }
-        if self.auth.is_some() {
+        if self.common.auth.is_some() {
             builder = builder.disable_config_load();
         }
         builder
@@ -477,7 +349,7 @@ impl S3Settings {
 
     /// Reads the keys from the `auth=` source, if one is set. Performs blocking I/O.
     fn keys(&self) -> Result<Option<Keys>, BackendError> {
-        let Some(source) = &self.auth else { return Ok(None) };
+        let Some(source) = &self.common.auth else { return Ok(None) };
         let denied = |why: String| {
             let message = format!("{}: cannot load the auth= keys: {why}", self.location());
             BackendError::new(ErrorKind::Denied, message)
@@ -500,6 +372,124 @@ fn absolute_time(value: &str) -> Result<Timestamp, String> {
     }
 }
 
+impl BackendConfig for S3Settings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        let result = match key {
+            "endpoint" => endpoint(value, AUTH_HELP).map(|url| self.common.endpoint = Some(url)),
+            "region" if !value.is_empty() && is_plain(value, "-_") => {
+                self.region = Some(value.to_owned());
+                Ok(())
+            }
+            "region" => Err(format!("region={value}: write its name, such as eu-central-1")),
+            "style" => match value {
+                "path" | "virtual" => {
+                    let path = value == "path";
+                    self.style = Some(if path { Style::Path } else { Style::Virtual });
+                    Ok(())
+                }
+                _ => Err(format!("style={value}: write path or virtual")),
+            },
+            "profile" if !value.is_empty() && is_plain(value, "-_.@+ ") => {
+                self.profile = Some(value.to_owned());
+                Ok(())
+            }
+            "profile" => Err(format!("profile={value}: write the name of a profile")),
+            "storage_class" if CLASSES.contains(&value) => {
+                self.storage_class = Some(value.to_owned());
+                Ok(())
+            }
+            "storage_class" => Err(format!(
+                "storage_class={value}: write one of {}; objects in archive classes cannot be \
+                 read on demand",
+                CLASSES.join(", ")
+            )),
+            "sse" => match value {
+                "AES256" | "aws:kms" => {
+                    self.sse = Some(value.to_owned());
+                    Ok(())
+                }
+                _ => Err(format!("sse={value}: write AES256 or aws:kms")),
+            },
+            "sse_key" if !value.is_empty() && is_plain(value, "-_:/") => {
+                self.sse_key = Some(value.to_owned());
+                Ok(())
+            }
+            "sse_key" => Err("sse_key= is the id or ARN of a KMS key (not the key)".to_owned()),
+            "checksum" => match value {
+                "crc32c" => Ok(Checksum::Crc32c),
+                "md5" => Ok(Checksum::Md5),
+                "none" => Ok(Checksum::None),
+                _ => Err(format!("checksum={value}: write crc32c, md5 or none")),
+            }
+            .map(|checksum| self.checksum = checksum),
+            // It only accepts a warning.
+            "durable" => flag(key, value).map(drop),
+            "lock" => match parse_duration(value) {
+                Ok(period) if LOCK_PERIODS.contains(&period) => Ok(period),
+                _ => Err(format!("lock={value}: write a time from 1d to 10y, such as 30d")),
+            }
+            .map(|period| self.lock = Some(period)),
+            "lock_mode" => match value {
+                "compliance" => Ok("COMPLIANCE"),
+                "governance" => Ok("GOVERNANCE"),
+                _ => Err(format!("lock_mode={value}: write compliance or governance")),
+            }
+            .map(|mode| self.lock_mode = Some(mode)),
+            "as_of" => absolute_time(value).map(|time| self.as_of = Some(time)),
+            _ => return self.common.set(key, value, AUTH_HELP),
+        };
+        Some(result)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.sse_key.is_some() && self.sse.as_deref() != Some("aws:kms") {
+            return Err("sse_key= needs sse=aws:kms".to_owned());
+        }
+        if self.lock_mode.is_some() && self.lock.is_none() {
+            return Err("lock_mode= needs lock=, such as lock=30d".to_owned());
+        }
+        if self.style() == Style::Virtual && self.bucket.contains('.') {
+            return Err(format!("no certificate covers {}.HOST: write style=path", self.bucket));
+        }
+        self.common.check()
+    }
+
+    fn default_id(&self) -> String {
+        self.bucket.to_lowercase()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.common.is_loopback()).then(|| self.host())
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        self.common.packs
+    }
+
+    fn open(
+        self: Box<Self>,
+        mut context: OpenContext<'_>,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
+        let keys = self.keys()?;
+        let packs = self.common.packs;
+        let pack_size = self.common.pack_size;
+        if self.needs_past_versions(keys.as_ref(), context.deadline)? {
+            context.options.read_only = true;
+            let make_store = move || self.past_store(keys.as_ref());
+            return open_store(make_store, packs, pack_size, context);
+        }
+        let writable = !context.options.read_only;
+        if writable && context.create {
+            self.test_lock(keys.as_ref(), context.deadline)?;
+        }
+        open_store(move || self.store(keys.as_ref(), writable), packs, pack_size, context)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -508,7 +498,7 @@ mod tests {
     fn aws_instance_credentials_go_only_to_aws() {
         let is_aws = |endpoint: &str| {
             let mut settings = S3Settings::of(&"s3://bucket".parse().unwrap()).unwrap();
-            settings.endpoint = Url::parse(endpoint).ok();
+            settings.common.endpoint = Url::parse(endpoint).ok();
             settings.is_aws()
         };
         for yes in ["", "https://s3.eu-central-1.amazonaws.com", "https://s3.cn-1.amazonaws.com.cn"]

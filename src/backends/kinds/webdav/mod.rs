@@ -12,6 +12,8 @@ pub(crate) mod descriptor;
 mod propfind;
 pub(super) mod service;
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use http::HeaderValue;
 use opendal::OperationContext;
@@ -19,12 +21,15 @@ use percent_encoding::percent_decode_str;
 use url::Url;
 
 use self::service::Dav;
+use super::object::open::open_store;
 use super::object::settings::{CommonSettings, flag};
 use super::object::{Description, Extension, Store, VersionTags};
+use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::AUTH_HELP;
 use crate::backends::http::client;
 use crate::backends::layout::pack;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
 
 const USAGE: &str = "write webdavs://HOST/folder, or webdav://HOST:PORT/folder without TLS";
 /// Maximum length of the directory path in bytes. Leaves room for the server's own prefix and for
@@ -42,9 +47,7 @@ pub(crate) struct WebdavSettings {
 impl WebdavSettings {
     /// Parses the server and directory. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::secret_in_url_error(AUTH_HELP));
-        }
+        client::refuse_credentials(url, AUTH_HELP)?;
         let scheme = if url.scheme() == "webdavs" { "https" } else { "http" };
         let host = url.host_str().filter(|host| !host.is_empty()).ok_or(USAGE)?;
         let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -66,30 +69,6 @@ impl WebdavSettings {
             pack_size: pack::BYTES,
         };
         Ok(Self { common, durable: false })
-    }
-
-    /// Applies a URL parameter. Returns `None` if `key` is not a `WebDAV` setting.
-    pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        match key {
-            "durable" => Some(flag(key, value).map(|yes| self.durable = yes)),
-            // The endpoint is part of the URL, and every server supports conditional creation.
-            "endpoint" | "conditional" => None,
-            _ => self.common.set(key, value, AUTH_HELP),
-        }
-    }
-
-    /// Validates combinations of settings.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let is_tls = self.common.endpoint.as_ref().is_some_and(|url| url.scheme() == "https");
-        if self.common.ca.is_some() && !is_tls {
-            return Err("ca= needs TLS: write webdavs://".to_owned());
-        }
-        Ok(())
-    }
-
-    /// Returns the last path component, used as the default backend ID.
-    pub(crate) fn slug(&self) -> &str {
-        self.common.prefix.rsplit('/').next().unwrap_or_default()
     }
 
     /// Returns the server's host, with the port if it is not the default.
@@ -184,6 +163,53 @@ impl Extension for Dav {
         context: &OperationContext,
     ) -> opendal::Result<(Option<u64>, Option<u64>)> {
         Dav::room(self, context).await
+    }
+}
+
+impl BackendConfig for WebdavSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        match key {
+            "durable" => Some(flag(key, value).map(|yes| self.durable = yes)),
+            // The endpoint is part of the URL, and every server supports conditional creation.
+            "endpoint" | "conditional" => None,
+            _ => self.common.set(key, value, AUTH_HELP),
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let is_tls = self.common.endpoint.as_ref().is_some_and(|url| url.scheme() == "https");
+        if self.common.ca.is_some() && !is_tls {
+            return Err("ca= needs TLS: write webdavs://".to_owned());
+        }
+        Ok(())
+    }
+
+    fn default_id(&self) -> String {
+        self.common.prefix.rsplit('/').next().unwrap_or_default().to_lowercase()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.common.is_loopback()).then(|| self.host())
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        self.common.packs
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        if !context.options.as_is {
+            self.check_durability(context.create)?;
+        }
+        let packs = self.common.packs;
+        let pack_size = self.common.pack_size;
+        let secret = self.secret()?;
+        let is_read_only = context.options.read_only;
+        let make_store = move || self.store(secret.as_ref(), is_read_only);
+        open_store(make_store, packs, pack_size, context)
     }
 }
 

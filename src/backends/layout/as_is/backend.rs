@@ -245,10 +245,7 @@ impl Backend for AsIsBackend {
         if from.is_none() && !self.ended().await? {
             return Ok(ListPage { blocks: Vec::new(), next: Some(SCANNING_CURSOR.to_owned()) });
         }
-        let refuse = |text: &str| {
-            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-            BackendError::new(ErrorKind::Invalid, message)
-        };
+        let refuse = |text: &str| check::invalid_cursor(text);
         let after: Option<Cid> =
             from.map(|text| text.parse().map_err(|_| refuse(text))).transpose()?;
         let limit = limit.clamp(1, 10_000);

@@ -483,9 +483,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         self.ready().await?;
-        let bytes = self.bytes(cid).await?;
-        let range = check::range(cid, range, bytes.len() as u64)?;
-        Ok(bytes.slice(range.start as usize..range.end as usize))
+        check::slice(cid, range, self.bytes(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
@@ -519,10 +517,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
                 self.refresh(true).await?;
                 None
             }
-            Some(text) => Some(text.parse().map_err(|_| {
-                let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-                BackendError::new(ErrorKind::Invalid, message)
-            })?),
+            Some(text) => Some(text.parse().map_err(|_| check::invalid_cursor(text))?),
         };
         let blocks = self.index.page(last.as_ref(), limit).map_err(|error| local(&error))?;
         let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());

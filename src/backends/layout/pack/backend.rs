@@ -594,10 +594,7 @@ impl Backend for PackBackend {
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         self.ready().await?;
         let limit = limit.clamp(1, 10_000);
-        let not_one = |text: &str| {
-            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
-            BackendError::new(ErrorKind::Invalid, message)
-        };
+        let not_one = |text: &str| check::invalid_cursor(text);
         let mut chars = from.unwrap_or_default().chars();
         let (part, rest) = (chars.next(), chars.as_str());
         if from.is_none() || part == Some(IN_PACKS) {
