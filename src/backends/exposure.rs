@@ -2,7 +2,7 @@
 
 use super::open::parse;
 use super::registry::setting::Setting;
-use super::spec::{BackendSpec, has_flag};
+use super::spec::BackendSpec;
 
 /// Returns whether anyone may be able to fetch what the backend stores, encrypted or not.
 pub(crate) fn is_public(url: &str) -> bool {
@@ -11,7 +11,7 @@ pub(crate) fn is_public(url: &str) -> bool {
 
 /// The warning for a backend that may be public without the user's consent. Does no I/O.
 pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
-    if has_flag(&spec.url, Setting::PUBLIC.key) || spec.is_encrypted() {
+    if spec.options().public || spec.is_encrypted() {
         return None;
     }
     let cause = parse(&spec.url).ok()?.config.exposure()?;

@@ -38,6 +38,7 @@ mod spec;
 #[cfg(test)]
 mod tests;
 mod url_input;
+mod url_options;
 #[cfg(test)]
 pub(crate) mod watched;
 pub mod wrap;
@@ -87,4 +88,4 @@ pub use self::registry::table::{RegisterError, register};
 pub(crate) use self::registry::table::{all_kinds, kind_named, url_forms};
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;
-pub(crate) use self::spec::has_flag;
+pub(crate) use self::url_options::UrlOptions;

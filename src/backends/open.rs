@@ -25,7 +25,8 @@ use super::registry::kind::BackendKind;
 use super::registry::setting::Setting;
 use super::registry::table;
 use super::settings::{CONTROL_CHARACTER, PlaceOptions, PlaceSettings, flag, is_name};
-use super::spec::{BackendSpec, has_flag};
+use super::spec::BackendSpec;
+use super::url_options::UrlOptions;
 use crate::runtime::{SecretSource, is_secret_name};
 use crate::types::{BackendId, ByteSize, printable};
 
@@ -149,26 +150,19 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     }
     let (id, options) = apply_settings(text, &url, kind, config.as_mut())?;
     config.check().map_err(invalid)?;
-    check_encoding(&url, kind, &options).map_err(|reason| invalid(reason.to_owned()))?;
+    check_encoding(&UrlOptions::of(url.as_str()), kind)
+        .map_err(|reason| invalid(reason.to_owned()))?;
     Ok(Parsed { url, kind, config, id, options })
 }
 
-fn has_pair(url: &Url, wanted: (&str, &str)) -> bool {
-    url.query_pairs().any(|(key, value)| (&*key, &*value) == wanted)
-}
-
 /// Rejects the settings that contradict `encrypt=1` or `compress=zstd`.
-fn check_encoding(
-    url: &Url,
-    kind: &BackendKind,
-    options: &PlaceOptions,
-) -> Result<(), &'static str> {
-    let encrypt = has_flag(url.as_str(), Setting::ENCRYPT.key);
-    if !encrypt && !has_pair(url, (Setting::COMPRESS.key, "zstd")) {
+fn check_encoding(options: &UrlOptions, kind: &BackendKind) -> Result<(), &'static str> {
+    let encrypt = options.is_encrypted();
+    if !encrypt && !options.is_compressed() {
         Ok(())
     } else if options.as_is {
         Err("as_is=1 reads the files of other tools, so it cannot encrypt or compress")
-    } else if has_pair(url, (Setting::PACKS.key, "0")) {
+    } else if options.packs == Some(false) {
         Err("encrypt=1 and compress=zstd store everything in packs; remove packs=0")
     } else if kind.is_on_ipfs && !encrypt {
         Err("compressed blocks would not match their CIDs; on IPFS, compress= needs encrypt=1")
@@ -377,12 +371,12 @@ fn open_encoded(
     plain_folder: Option<&PlainFolderSlot>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
     let parsed = parse_spec(spec)?;
-    let (encrypt, is_on_ipfs) = (spec.is_encrypted(), parsed.kind.is_on_ipfs);
-    let is_set = |value| has_pair(&parsed.url, (Setting::COMPRESS.key, value));
-    let compress = is_set("zstd") || encrypt && !is_set("none");
+    let options = spec.options();
+    let encrypt = options.is_encrypted();
+    let compress = options.is_compressed();
     let own_dir = dir.map(|dir| dir.join(spec.id.as_str()));
     // An IPFS backend keeps its own index. Elsewhere, the encoded layout replaces the plain one.
-    let (plain_dir, index) = match (encrypt || compress, is_on_ipfs) {
+    let (plain_dir, index) = match (encrypt || compress, parsed.kind.is_on_ipfs) {
         (false, _) => (own_dir, None),
         (true, false) => (None, own_dir),
         (true, true) => (own_dir, dir.map(|dir| dir.join(format!("{}.encrypted", spec.id)))),

@@ -16,8 +16,9 @@ use super::registry::setting::{Setting, SettingRole};
 use super::registry::table::kind_for_scheme;
 use super::settings::{PlaceSettings, Scrub};
 use super::url_input::{self, parse_input};
+use super::url_options::UrlOptions;
+use crate::types::BackendId;
 use crate::types::input::timetable::Timetable;
-use crate::types::{BackendId, ByteSize};
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
 /// kind and so has no descriptor to consult.
@@ -39,13 +40,6 @@ const CREATE_DEADLINE: Duration = Duration::from_mins(1);
 /// The URL key for the bytes that may be downloaded in a month before the scrub stops reading data.
 const SCRUB_BUDGET: &str = "scrub_budget";
 const DEFAULT_SCRUB_BUDGET: u64 = 10 << 30;
-
-/// Whether a URL, which was validated when it was added, turns on the setting `key`.
-pub(crate) fn has_flag(url: &str, key: &str) -> bool {
-    Url::parse(url).is_ok_and(|url| {
-        url.query_pairs().any(|(name, value)| name == key && matches!(&*value, "1" | "true" | ""))
-    })
-}
 
 /// A backend's entry in the volume configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,9 +68,8 @@ impl BackendSpec {
         let parsed = parse_input(text)?;
         let base =
             parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
-        let (mut url, id) = (parsed.url, parsed.id);
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
-        if id.is_some() && is_taken(&base) {
+        if parsed.id.is_some() && is_taken(&base) {
             let why = if base == "local" {
                 "is reserved for the volume's local store"
             } else {
@@ -90,17 +83,8 @@ impl BackendSpec {
             name = format!("{base}-{number}");
             number += 1;
         }
-        let kept: Vec<(String, String)> = url
-            .query_pairs()
-            .filter(|(key, _)| key != "id")
-            .map(|(key, value)| (key.into_owned(), value.into_owned()))
-            .collect();
-        url.set_query(None);
-        if !kept.is_empty() {
-            url.query_pairs_mut().extend_pairs(kept);
-        }
         let id = name.parse::<BackendId>().map_err(|error| invalid(error.to_string()))?;
-        Ok(Self { id, url: url.into() })
+        Ok(Self { id, url: parsed.url.into() }.without("id"))
     }
 
     /// Returns the explicit `id=` of a URL, if any.
@@ -145,9 +129,7 @@ impl BackendSpec {
     /// Fails if creating this backend would also create the mount directory of an absent disk.
     pub(crate) fn check_parent(&self) -> Result<(), InvalidBackendUrl> {
         let Some(path) = self.path().filter(|_| !self.is_read_only()) else { return Ok(()) };
-        let has_domain = Url::parse(&self.url)
-            .is_ok_and(|url| url.query_pairs().any(|(key, _)| key == "domain"));
-        url_input::refuse_missing_parent(&path, has_domain)
+        url_input::refuse_missing_parent(&path, self.options().has_domain)
             .map_err(|reason| InvalidBackendUrl::new(&path.to_string_lossy(), reason))
     }
 
@@ -187,12 +169,12 @@ impl BackendSpec {
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
-        has_flag(&self.url, Setting::ENCRYPT.key)
+        self.options().is_encrypted()
     }
 
     /// Returns whether the URL says `encrypt=1` or `encrypt=0`.
     pub(crate) fn mentions_encryption(&self) -> bool {
-        self.value_of(Setting::ENCRYPT.key).is_some()
+        self.options().encrypt.is_some()
     }
 
     /// Returns a copy with `encrypt=1`, unless it has that.
@@ -211,7 +193,8 @@ impl BackendSpec {
 
     /// Whether the URL itself forbids writes.
     pub(crate) fn is_read_only(&self) -> bool {
-        has_flag(&self.url, "as_is") || has_flag(&self.url, "read_only")
+        let options = self.options();
+        options.as_is || options.read_only
     }
 
     /// Returns the backend's settings, with defaults applied.
@@ -231,25 +214,24 @@ impl BackendSpec {
         settings
     }
 
-    fn value_of(&self, key: &str) -> Option<String> {
-        let url = Url::parse(&self.url).ok()?;
-        url.query_pairs().filter(|(name, _)| name == key).last().map(|(_, value)| value.into())
+    pub(crate) fn options(&self) -> UrlOptions {
+        UrlOptions::of(&self.url)
     }
 
     /// Returns the limits of `bandwidth=`, which was validated when it was set.
     pub(crate) fn timetable(&self) -> Timetable {
-        self.value_of("bandwidth").and_then(|text| text.parse().ok()).unwrap_or_default()
+        self.options().bandwidth.unwrap_or_default()
     }
 
     /// Returns whether the URL asks for every byte to be read back, whatever that costs.
     pub(crate) fn reads_everything_back(&self) -> bool {
-        self.value_of("scrub").is_some_and(|mode| mode == "full")
+        self.options().scrub_is_full == Some(true)
     }
 
     /// Returns the monthly egress budget of the scrub, unless `scrub=` selects a mode. Cloud object
     /// stores have one by default.
     pub(crate) fn scrub_budget(&self) -> Option<u64> {
-        let set = self.value_of(SCRUB_BUDGET).and_then(|size| size.parse::<ByteSize>().ok());
+        let UrlOptions { scrub_budget: set, scrub_is_full, .. } = self.options();
         let is_cloud = || {
             parse(&self.url).is_ok_and(|parsed| {
                 matches!(
@@ -259,7 +241,7 @@ impl BackendSpec {
             })
         };
         let budget = set.map(u64::from).or_else(|| is_cloud().then_some(DEFAULT_SCRUB_BUDGET));
-        budget.filter(|_| self.value_of("scrub").is_none())
+        budget.filter(|_| scrub_is_full.is_none())
     }
 
     /// Returns how long opening this backend may take, where most kinds get `usual`.
@@ -271,8 +253,8 @@ impl BackendSpec {
     /// Returns the notices that the URL does not already accept.
     pub(crate) fn unaccepted(&self, mut notices: Vec<Notice>) -> Vec<Notice> {
         notices.retain(|notice| match notice.topic {
-            Topic::Versioned => !has_flag(&self.url, Setting::VERSIONED.key) && !self.is_locked(),
-            Topic::Unflushed => !has_flag(&self.url, Setting::DURABLE.key),
+            Topic::Versioned => !self.options().versioned && !self.is_locked(),
+            Topic::Unflushed => !self.options().durable,
             _ => true,
         });
         notices
@@ -280,7 +262,7 @@ impl BackendSpec {
 
     /// Returns whether the URL has `lock=`.
     pub(crate) fn is_locked(&self) -> bool {
-        self.value_of("lock").is_some()
+        self.options().has_lock
     }
 
     /// Describes the fees of this kind of backend, if it has its own.
@@ -311,7 +293,7 @@ impl BackendSpec {
 
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
     pub(crate) fn is_same_backend(&self, other: &Self) -> bool {
-        self.is_same_place(other) && has_flag(&self.url, "as_is") == has_flag(&other.url, "as_is")
+        self.is_same_place(other) && self.options().as_is == other.options().as_is
     }
 
     /// Returns a copy without credential settings. Those found in a manifest are untrusted:

@@ -9,9 +9,7 @@ use url::Url;
 
 use crate::admin::error::{Error, failed, usage};
 use crate::backends::open::open_plain;
-use crate::backends::{
-    BackendSpec, Unplugged, disk_id, has_flag, marker_at, mount_point_of, pinned_disk,
-};
+use crate::backends::{BackendSpec, Unplugged, disk_id, marker_at, mount_point_of, pinned_disk};
 use crate::config::Config;
 use crate::types::{BackendId, printable};
 use crate::volume::Volume;
@@ -31,7 +29,7 @@ pub(super) fn prepare(
     replaced: Option<&BackendId>,
 ) -> Result<Option<NewDisk>, Error> {
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
-    let Some(path) = wanted.path().filter(|_| !has_flag(&wanted.url, "as_is")) else {
+    let Some(path) = wanted.path().filter(|_| !wanted.options().as_is) else {
         return Ok(None);
     };
     let _membership_lock = volume.registry.arrange();

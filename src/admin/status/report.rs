@@ -15,7 +15,7 @@ use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
-use crate::backends::{has_flag, is_public};
+use crate::backends::{UrlOptions, is_public};
 use crate::metadata::Stats;
 use crate::protocol::operations::status::report::{
     Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
@@ -260,7 +260,8 @@ fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
         send_mib_ms: status.send_mebibyte.map(millis),
         answers_by_ms: histogram(&status.latencies),
         errors: status.errors.clone(),
-        encryption: has_flag(&status.url, "encrypt")
+        encryption: UrlOptions::of(&status.url)
+            .is_encrypted()
             .then(|| StateFile::new(KeyStore::of_volume(&volume.dir), &status.url).progress().0),
         public: is_public(&status.url),
     };

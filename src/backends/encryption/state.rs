@@ -1,13 +1,13 @@
 //! The local state of an encrypted backend, which is used to detect a rollback.
 
 use serde::{Deserialize, Serialize};
-use url::Url;
 use uuid::Uuid;
 
 use super::age_keys::failure;
 use super::key_store::KeyStore;
 use crate::backends::error::BackendError;
 use crate::backends::kinds::dir::removable::{disk_id, pinned_disk};
+use crate::backends::url_options::UrlOptions;
 use crate::types::macros::named_enum;
 use crate::types::{cid, hex};
 
@@ -49,11 +49,7 @@ pub(crate) struct StateFile {
 
 impl StateFile {
     pub fn new(keys: KeyStore, url: &str) -> Self {
-        let endpoint = Url::parse(url).ok().and_then(|url| {
-            url.query_pairs()
-                .find(|(key, _)| key == "endpoint")
-                .map(|(_, value)| value.into_owned())
-        });
+        let endpoint = UrlOptions::of(url).endpoint;
         let address = [url.split('?').next().unwrap_or(url), &endpoint.unwrap_or_default()];
         let digest = cid::sha256(address.join(" ").as_bytes());
         let stem = format!("backend-{}", hex(&digest[..8]));

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::{Backend, BackendError, BackendSpec, has_flag};
+use crate::backends::{Backend, BackendError, BackendSpec};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
 use crate::protocol::failure::{Failure, failed};
@@ -25,7 +25,7 @@ pub(crate) type Opened<'a> = (&'a BackendSpec, &'a Arc<dyn Backend>);
 /// Returns whether two backends are the same storage, or `None` if they share a marker id and the
 /// write probe is impossible or fails.
 pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<bool> {
-    let foreign_layout = has_flag(&a.0.url, "as_is") || has_flag(&b.0.url, "as_is");
+    let foreign_layout = a.0.options().as_is || b.0.options().as_is;
     if foreign_layout || a.1.id() != b.1.id() {
         return Some(false);
     }

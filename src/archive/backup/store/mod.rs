@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::object::Store;
 use super::error::BackupError;
-use crate::backends::{BackendSpec, has_flag};
+use crate::backends::{BackendSpec, UrlOptions};
 use crate::types::printable;
 
 /// The address of a backup target.
@@ -37,7 +37,10 @@ impl Location {
     /// Refuses `encrypt=1`, a setting of backends, unless the backups get keys and it is harmless.
     pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<(), BackupError> {
         let is_directory = matches!(Self::parse(text)?, Self::Directory(_));
-        if !text.contains("://") || !has_flag(text, "encrypt") || (has_keys && is_directory) {
+        if !text.contains("://")
+            || !UrlOptions::of(text).is_encrypted()
+            || (has_keys && is_directory)
+        {
             return Ok(());
         }
         Err(BackupError::Usage(

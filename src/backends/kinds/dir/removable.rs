@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use url::Url;
 use uuid::Uuid;
 
 use super::root::marker_at;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::registry::setting::Setting;
 use crate::backends::settings::flag;
+use crate::backends::url_options::UrlOptions;
 use crate::types::input::duration::parse_duration;
 
 pub(crate) const REMOVABLE: Setting = Setting::new("removable", "Removable disk", "1")
@@ -27,11 +27,6 @@ pub(crate) const DISK: Setting = Setting::new("disk", "Disk ID", "5f0c2a9e")
 const DEFAULT_MAX_AWAY: Duration = Duration::from_hours(14 * 24);
 const DISK_DIGITS: usize = 8;
 
-fn value_of(url: &str, key: &str) -> Option<String> {
-    let url = Url::parse(url).ok()?;
-    url.query_pairs().find(|(name, _)| name == key).map(|(_, value)| value.into())
-}
-
 /// The settings of a backend with `removable=1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Removable {
@@ -43,11 +38,10 @@ pub(crate) struct Removable {
 impl Removable {
     /// Reads a URL that was validated when it was added.
     pub fn of(url: &str) -> Option<Self> {
-        value_of(url, REMOVABLE.key).filter(|value| value == "1")?;
-        let max_away = value_of(url, MAX_AWAY.key).and_then(|text| parse_duration(&text).ok());
-        Some(Self {
-            max_away: max_away.unwrap_or(DEFAULT_MAX_AWAY),
-            is_complete: value_of(url, "complete").is_none_or(|value| value != "0"),
+        let options = UrlOptions::of(url);
+        options.removable.then(|| Self {
+            max_away: options.max_away.unwrap_or(DEFAULT_MAX_AWAY),
+            is_complete: options.complete.unwrap_or(true),
         })
     }
 }
@@ -55,7 +49,7 @@ impl Removable {
 /// Returns the `disk=` of a directory's URL. A program's own kind may use that key otherwise.
 pub(crate) fn pinned_disk(url: &str) -> Option<String> {
     let is_directory = ["file:", "car:", "parquet:"].iter().any(|scheme| url.starts_with(scheme));
-    value_of(url, DISK.key).filter(|_| is_directory)
+    UrlOptions::of(url).disk.filter(|_| is_directory)
 }
 
 /// Returns the value of `disk=` for the backend with this marker.

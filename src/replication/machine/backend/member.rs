@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::health::Health;
 use super::monthly_usage::Spent;
-use crate::backends::{Micros, PlaceSettings, Removable, Usage, has_flag};
+use crate::backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::BackendState;
 use crate::replication::machine::time::since;
@@ -59,8 +59,8 @@ pub struct Member {
 impl Member {
     pub(super) fn set_url(&mut self, url: String) {
         self.removable = Removable::of(&url);
-        self.complete =
-            has_flag(&url, "complete") || self.removable.is_some_and(|disk| disk.is_complete);
+        self.complete = UrlOptions::of(&url).complete == Some(true)
+            || self.removable.is_some_and(|disk| disk.is_complete);
         self.url = url;
     }
 

@@ -1,0 +1,74 @@
+//! The settings in a backend's URL that code outside its kind acts on.
+
+use std::time::Duration;
+
+use url::Url;
+
+use crate::types::ByteSize;
+use crate::types::input::duration::parse_duration;
+use crate::types::input::timetable::Timetable;
+
+/// The parsed query of a URL. Each field is named after its key, and `None` means that it is unset.
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate setting")]
+#[derive(Default)]
+pub(crate) struct UrlOptions {
+    pub encrypt: Option<bool>,
+    pub compress: Option<bool>,
+    pub packs: Option<bool>,
+    pub complete: Option<bool>,
+    pub as_is: bool,
+    pub read_only: bool,
+    pub public: bool,
+    pub versioned: bool,
+    pub durable: bool,
+    pub removable: bool,
+    pub has_lock: bool,
+    pub has_domain: bool,
+    pub scrub_is_full: Option<bool>,
+    pub scrub_budget: Option<ByteSize>,
+    pub bandwidth: Option<Timetable>,
+    pub max_away: Option<Duration>,
+    pub disk: Option<String>,
+    pub endpoint: Option<String>,
+}
+
+impl UrlOptions {
+    /// Reads a URL that was validated when it was added. Its kind need not be known here.
+    pub fn of(url: &str) -> Self {
+        let mut options = Self::default();
+        for (key, value) in Url::parse(url).iter().flat_map(Url::query_pairs) {
+            let is_on = matches!(&*value, "1" | "true" | "");
+            match &*key {
+                "encrypt" => options.encrypt = Some(is_on || options.is_encrypted()),
+                "compress" => options.compress = Some(value == "zstd"),
+                "packs" => options.packs = Some(value != "0"),
+                "complete" => options.complete = Some(is_on),
+                "as_is" => options.as_is |= is_on,
+                "read_only" => options.read_only |= is_on,
+                "public" => options.public = is_on,
+                "versioned" => options.versioned = is_on,
+                "durable" => options.durable = is_on,
+                "removable" => options.removable = value == "1",
+                "lock" => options.has_lock = true,
+                "domain" => options.has_domain = true,
+                "scrub" => options.scrub_is_full = Some(value == "full"),
+                "scrub_budget" => options.scrub_budget = value.parse().ok(),
+                "bandwidth" => options.bandwidth = value.parse().ok(),
+                "max_away" => options.max_away = parse_duration(&value).ok(),
+                "disk" => options.disk = Some(value.into()),
+                "endpoint" => options.endpoint = Some(value.into()),
+                _ => {}
+            }
+        }
+        options
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        self.encrypt == Some(true)
+    }
+
+    /// Encryption compresses unless the URL says otherwise.
+    pub fn is_compressed(&self) -> bool {
+        self.compress.unwrap_or(self.is_encrypted())
+    }
+}
