@@ -8,7 +8,7 @@ use crate::backends::Removable;
 use crate::backends::encryption::state::EncryptionState;
 use crate::metadata::{PinState, Severity};
 use crate::protocol::operations::pins::Pin;
-use crate::protocol::operations::status::report::{Backend, VolumeState};
+use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::runtime::Mount;
@@ -148,7 +148,7 @@ pub(super) fn encryption_badge(is_encrypted: bool) -> Markup {
 }
 
 /// Renders a backend's failure domain, with a warning if others in `all` share it.
-pub(super) fn failure_domain(backend: &Backend, all: &[Backend]) -> Markup {
+pub(super) fn failure_domain(backend: &Location, all: &[Location]) -> Markup {
     let Some(domain) = &backend.domain else { return html! { "–" } };
     let others =
         all.iter().filter(|other| other.id != backend.id && other.domain == backend.domain);
@@ -261,14 +261,14 @@ pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
 
 /// Returns the CSS class and label for a backend. States set by the user take precedence over its
 /// health, unless it is down.
-pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
+pub(super) fn backend_style(backend: &Location) -> (&'static str, &'static str) {
     match backend.state {
         BackendState::Down if Removable::of(&backend.url).is_some() => ("plain", "offline"),
         BackendState::Down => ("bad", "unreachable"),
-        _ if backend.draining => ("warn", "draining"),
-        _ if backend.paused => ("warn", "paused"),
+        _ if backend.is(|one| one.draining) => ("warn", "draining"),
+        _ if backend.is(|one| one.paused) => ("warn", "paused"),
         BackendState::ReadOnly => ("warn", "read-only"),
-        _ if backend.read_only => ("warn", "read-only"),
+        _ if backend.is(|one| one.read_only) => ("warn", "read-only"),
         BackendState::Full => ("bad", "full"),
         BackendState::Degraded => ("warn", "degraded"),
         BackendState::Up => ("good", "up"),
@@ -335,7 +335,7 @@ pub(super) fn shares(parts: &[(&str, &str, u64, &str)]) -> Markup {
 }
 
 /// Renders a backend's used space, with a meter if its capacity is known.
-pub(super) fn used(backend: &Backend) -> Markup {
+pub(super) fn used(backend: &Location) -> Markup {
     html! {
         (bytes(backend.used_bytes))
         @if let Some(capacity) = backend.capacity_bytes.filter(|capacity| *capacity > 0) {
@@ -347,9 +347,8 @@ pub(super) fn used(backend: &Backend) -> Markup {
 }
 
 /// Formats a backend's read latency, or a dash if none has been measured.
-pub(super) fn read_time(backend: &Backend) -> String {
-    let answered = backend.answers_by_ms.as_ref().is_some_and(|all| !all.is_empty());
-    match backend.latency_ms.filter(|_| answered) {
+pub(super) fn read_time(backend: &Location) -> String {
+    match backend.backend().filter(|one| !one.answers_by_ms.is_empty()).map(|one| one.latency_ms) {
         Some(0) => "under 1 ms".to_owned(),
         Some(ms) => format!("{} ms", grouped(ms)),
         None => "–".to_owned(),

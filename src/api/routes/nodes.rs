@@ -43,7 +43,8 @@ pub struct CheckedNode {
 
 async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
     let all = provider.call(ListBackends {}).await?;
-    Ok(all.into_iter().filter(|backend| backend.kind == KIND).map(Backend::from).collect())
+    let nodes: Vec<_> = all.iter().filter(|backend| backend.kind == KIND).collect();
+    Ok(decode(encode(&nodes)?)?)
 }
 
 /// A storage node, or a node of the cluster. The latter has the `kind` `cluster` and its `role`, and

@@ -5,18 +5,17 @@ use crate::backends::encryption::state::EncryptionState;
 use crate::cli::output::{line, or_dash};
 use crate::cli::table::Table;
 use crate::protocol::operations::pins::BackendTotals;
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::operations::status::volume::{Location, as_backends};
+use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::types::{ByteSize, grouped, printable, readable_url};
 
 /// Returns the text of the `state` column, in which a mode takes precedence over the health.
-fn state_label(backend: &Backend) -> &'static str {
+fn state_label(backend: &Location) -> &'static str {
     match backend.state {
-        _ if backend.draining => "draining",
-        state if backend.read_only && state != BackendState::Down => "read_only",
-        _ if backend.paused => "paused",
-        _ if backend.role.as_deref() == Some("cache") => "cache",
+        _ if backend.is(|one| one.draining) => "draining",
+        state if backend.is(|one| one.read_only) && state != BackendState::Down => "read_only",
+        _ if backend.is(|one| one.paused) => "paused",
+        _ if backend.is_cache() => "cache",
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",
         BackendState::Down if Removable::of(&backend.url).is_some() => "offline",
@@ -32,15 +31,15 @@ pub(super) fn shown_url(url: &str) -> String {
 }
 
 /// Describes a location's problems and cache usage.
-fn remarks(backend: &Backend) -> Vec<String> {
+fn remarks(backend: &Location) -> Vec<String> {
     let mut remarks = Vec::new();
     if !backend.last_error.is_empty() {
         remarks.push(printable(&backend.last_error));
     }
-    if backend.stopped {
+    if backend.is(|one| one.stopped) {
         remarks.push("reached its stop= threshold and accepts no new copies".into());
     }
-    if let Some(cache) = &backend.cache {
+    if let Some(cache) = backend.cache() {
         remarks.push(format!(
             "limit {}: {} evictable, {} awaiting copies, {} awaiting verification",
             ByteSize(cache.budget_bytes),
@@ -50,7 +49,7 @@ fn remarks(backend: &Backend) -> Vec<String> {
         ));
         remarks.extend(cache.above_budget.iter().map(|why| format!("{why}; writes continue")));
     }
-    if !backend.copies_count {
+    if !backend.is_counted() {
         remarks.push("copies on this backend do not count toward the policy".into());
     }
     remarks
@@ -76,20 +75,20 @@ pub(crate) fn print_table(locations: &[Location]) {
     let mut headers = vec!["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
     headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
     let (mut table, mut notes) = (Table::new(&headers).right_align(&[3, 4, 5]), Vec::new());
-    for (location, backend) in locations.iter().zip(as_backends(locations)) {
+    for backend in locations {
         let id = printable(&backend.id);
-        let remarks = remarks(&backend).into_iter().chain(encryption_remark(location));
+        let remarks = remarks(backend).into_iter().chain(encryption_remark(backend));
         notes.extend(remarks.map(|remark| format!("{id}: {remark}")));
         let mut row = vec![
             id,
             printable(&backend.kind),
-            state_label(&backend).into(),
+            state_label(backend).into(),
             grouped(backend.copies),
             ByteSize(backend.used_bytes).to_string(),
             or_dash(backend.capacity_bytes.map(ByteSize)),
             shown_url(&backend.url),
         ];
-        row.extend(is_any_encrypted.then(|| encryption_label(location)));
+        row.extend(is_any_encrypted.then(|| encryption_label(backend)));
         table.row(row);
     }
     let gap = (!notes.is_empty()).then(String::new);
@@ -99,22 +98,24 @@ pub(crate) fn print_table(locations: &[Location]) {
 }
 
 /// Formats the text output of `cairn backend show`.
-pub(super) fn detail_lines(location: &Location) -> Vec<String> {
-    let backend = &Backend::from(location.clone());
+pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
+    let details = backend.backend();
     let of = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
-    let nonzero = |amount: &Option<String>| amount.clone().filter(|amount| amount != "0");
+    let storage = details.map(|one| &one.cost_per_month).filter(|cost| *cost != "0");
+    let requests = details.map(|one| &one.spent_this_month).filter(|cost| *cost != "0");
+    let latency = details.map(|one| one.latency_ms).filter(|ms| *ms > 0);
     let rows = [
         ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
         ("URL", Some(shown_url(&backend.url))),
         ("State", Some(state_label(backend).to_owned())),
-        ("Encryption", location.privacy().0.map(|state| state.as_str().to_owned())),
+        ("Encryption", backend.privacy().0.map(|state| state.as_str().to_owned())),
         ("Failure domain", backend.domain.as_deref().map(printable)),
-        ("Tier", backend.tier.as_deref().map(printable)),
+        ("Tier", details.and_then(|one| one.tier.as_deref()).map(printable)),
         ("Copies", Some(grouped(backend.copies))),
         ("Used", Some(format!("{}{}", ByteSize(backend.used_bytes), of.unwrap_or_default()))),
-        ("Latency", backend.latency_ms.filter(|ms| *ms > 0).map(|ms| format!("{ms} ms"))),
-        ("Storage cost", nonzero(&backend.cost_per_month).map(|cost| format!("{cost} a month"))),
-        ("Request cost", nonzero(&backend.spent_this_month).map(|s| format!("{s} this month"))),
+        ("Latency", latency.map(|ms| format!("{ms} ms"))),
+        ("Storage cost", storage.map(|cost| format!("{cost} a month"))),
+        ("Request cost", requests.map(|s| format!("{s} this month"))),
     ];
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));
     let notes = remarks(backend).into_iter().map(|remark| ("Note", remark));

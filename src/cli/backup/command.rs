@@ -31,7 +31,6 @@ use crate::protocol::operations::backup::{
 use crate::protocol::operations::pins::{ReplicatePins, What};
 use crate::protocol::operations::quota::SetQuota;
 use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::as_backends;
 use crate::runtime::{Clock, SystemClock};
 use crate::types::{counted, printable, printable_path};
 use crate::volume::identity::Identity;
@@ -236,7 +235,7 @@ fn volume_of(path: &Path) -> Result<Option<Target>, Failure> {
 /// Checks, before anything is restored, that the destination's volume has the backend `id`.
 fn check_backend(volume: Option<&Target>, id: &str, output: &Output) -> Result<(), Failure> {
     let volume = volume.ok_or_else(|| usage("--backend needs a destination in a Cairn mount"))?;
-    let backends = as_backends(&volume.call(&ListBackends {}, output)?);
+    let backends = volume.call(&ListBackends {}, output)?;
     let ids = || backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local");
     if ids().any(|known| known == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
 }

@@ -10,7 +10,7 @@ use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, public_warning};
 use crate::protocol::operations::status::safety::Safety;
-use crate::protocol::operations::status::volume::{Location, LocationDetails};
+use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::runtime::{Bridge, in_parallel};
@@ -79,9 +79,7 @@ fn check_backend(
 ) -> Finding {
     let name = format!("backend {}", spec.id);
     let check = Check(&name);
-    let is_marked = known.is_some_and(
-        |known| matches!(&known.details, LocationDetails::Backend(details) if details.read_only),
-    );
+    let is_marked = known.is_some_and(|known| known.is(|one| one.read_only));
     let read_only = is_marked || spec.is_read_only();
     let daemon = known.filter(|_| is_mounted);
     let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }, keys.clone())
@@ -116,8 +114,7 @@ fn check_backend(
 fn shared_domains(locations: &[Location]) -> Vec<Finding> {
     let mut by_domain = BTreeMap::<&str, Vec<&str>>::new();
     for location in locations {
-        let is_cache =
-            matches!(&location.details, LocationDetails::Local { role, .. } if role == "cache");
+        let is_cache = location.is_cache();
         if let Some(domain) = location.domain.as_deref().filter(|_| !is_cache) {
             by_domain.entry(domain).or_default().push(&location.id);
         }

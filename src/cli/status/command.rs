@@ -12,9 +12,9 @@ use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backup::BackupRecord;
-use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, VolumeState};
+use crate::protocol::operations::status::report::{Alarm, GetStatus, VolumeState};
 use crate::protocol::operations::status::safety::{Safety, lag_text};
-use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
+use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::replication::{BackendState, MASS_CHANGE};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
@@ -226,10 +226,10 @@ impl Report<'_> {
         let counts: Vec<String> =
             counts.map(|(count, name)| format!("{} {name}", grouped(*count))).collect();
         if !counts.is_empty() {
-            let is_counted_while_down = |backend: &Backend| {
-                backend.state == BackendState::Down && backend.copies_count && backend.copies > 0
+            let is_counted_while_down = |backend: &Location| {
+                backend.state == BackendState::Down && backend.is_counted() && backend.copies > 0
             };
-            let remark = if as_backends(&self.status.backends).iter().any(is_counted_while_down) {
+            let remark = if self.status.backends.iter().any(is_counted_while_down) {
                 ", counting unreachable copies"
             } else {
                 ""
@@ -270,8 +270,8 @@ impl Report<'_> {
 
     /// Prints a table of the backends. If it is cut short, those with problems are kept.
     fn print_backends(&self) {
-        let mut backends = as_backends(&self.status.backends);
-        for cache in backends.iter().filter_map(|backend| backend.cache.as_ref()) {
+        let mut backends = self.status.backends.clone();
+        for cache in backends.iter().filter_map(Location::cache) {
             let excess = cache.above_budget.as_ref().map(|why| format!("; {why}; writes continue"));
             let limit = ByteSize(cache.budget_bytes);
             self.field("cache", &format!("limit {limit}{}", excess.unwrap_or_default()));
@@ -372,7 +372,7 @@ fn alarm_title(alarm: &Alarm) -> String {
 }
 
 /// Returns a backend's health, followed by the modes that restrict it.
-fn state_of(backend: &Backend, is_unplugged: bool) -> String {
+fn state_of(backend: &Location, is_unplugged: bool) -> String {
     let health = match backend.state {
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",
@@ -382,12 +382,12 @@ fn state_of(backend: &Backend, is_unplugged: bool) -> String {
         BackendState::Full => "full",
     };
     let modes = [
-        (backend.cache.is_some(), "cache"),
-        (backend.draining, "draining"),
-        (backend.read_only && backend.state != BackendState::ReadOnly, "read_only"),
-        (backend.paused, "paused"),
-        (backend.stopped, "at stop= limit"),
-        (!backend.copies_count, "not counted"),
+        (backend.cache().is_some(), "cache"),
+        (backend.is(|one| one.draining), "draining"),
+        (backend.is(|one| one.read_only) && backend.state != BackendState::ReadOnly, "read_only"),
+        (backend.is(|one| one.paused), "paused"),
+        (backend.is(|one| one.stopped), "at stop= limit"),
+        (!backend.is_counted(), "not counted"),
     ];
     let modes = modes.into_iter().filter_map(|(applies, name)| applies.then_some(name));
     std::iter::once(health).chain(modes).collect::<Vec<_>>().join(", ")

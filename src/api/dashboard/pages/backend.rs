@@ -21,14 +21,14 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::protocol::operations::backend::migration::DrainBackend;
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use crate::protocol::operations::status::report::{Backend, ListBackends};
-use crate::protocol::operations::status::volume::as_backends;
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::{BackendDetails, Location};
 use crate::protocol::request::IntoMessage;
 use crate::replication::BackendState;
 use crate::types::{grouped, readable_url};
 
-async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
-    let all = as_backends(&view.call(ListBackends {}).await?);
+async fn find(view: &View, id: &str) -> Result<Location, Problem> {
+    let all = view.call(ListBackends {}).await?;
     all.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("it may have been removed; the Backends page lists the current ones")
@@ -41,9 +41,9 @@ pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
     page(&view, &backend, &backend_form::values(&backend.url), &html! {}).await
 }
 
-async fn page(view: &View, backend: &Backend, settings: &Fields, notice: &Markup) -> Page {
+async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Markup) -> Page {
     let locations = view.call(ListBackends {}).await?;
-    let (all, id) = (as_backends(&locations), &backend.id);
+    let id = &backend.id;
     let (class, word) = backend_style(backend);
     let body = html! {
         (notice)
@@ -52,13 +52,13 @@ async fn page(view: &View, backend: &Backend, settings: &Fields, notice: &Markup
         div #state data-live {
             p { (badge(class, word)) (privacy_badges(&locations, id)) " " code.whole { (readable_url(&backend.url)) } }
             @if !backend.last_error.is_empty() { p.notice.bad.lines { (sentence(&backend.last_error)) } }
-            @if backend.draining {
+            @if backend.is(|one| one.draining) {
                 p.notice.warn {
                     (counted(backend.copies, "pin is", "pins are")) " still on this backend. Copies move automatically; "
                     "you can remove the backend once it is empty."
                 }
             }
-            (facts(backend, &all))
+            (facts(backend, &locations))
         }
         p { a href={ "/pins?backend=" (id) } { "Pins on this backend" } " · "
             a href={ "/events?backend=" (id) } { "Events for this backend" } }
@@ -72,30 +72,30 @@ async fn page(view: &View, backend: &Backend, settings: &Fields, notice: &Markup
     Ok(view.page("Backends", &body))
 }
 
-fn facts(backend: &Backend, all: &[Backend]) -> Markup {
+fn facts(backend: &Location, all: &[Location]) -> Markup {
     let speed = |name: &str, ms: Option<u64>| {
         ms.map(|ms| fact(name, format!("{} ms", grouped(ms)))).unwrap_or_default()
     };
-    let failed = backend.errors.iter().flatten().map(|(_, count)| count).sum::<u64>();
+    let details = backend.backend();
     html! {
         dl.facts {
             (fact("Copies", grouped(backend.copies)))
             (fact("Used", used(backend)))
             (explained_fact("Failure domain", failure_domain(backend, all), "Storage that can fail together."))
-            @if let Some(tier) = &backend.tier { (fact("Tier", tier)) }
+            @if let Some(tier) = details.and_then(|one| one.tier.as_ref()) { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))
-            (speed("Download time per MiB", backend.read_mib_ms))
-            (speed("Upload time per MiB", backend.send_mib_ms))
-            (fact("Monthly cost", price(backend.cost_per_month.as_deref())))
-            @if let Some(month) = &backend.month {
+            (speed("Download time per MiB", details.and_then(|one| one.read_mib_ms)))
+            (speed("Upload time per MiB", details.and_then(|one| one.send_mib_ms)))
+            (fact("Monthly cost", price(backend.backend().map(|one| &*one.cost_per_month))))
+            @if let Some(BackendDetails { month, errors, .. }) = details {
                 (fact("Usage this month", format!("{}, {} read", counted(month.requests, "request", "requests"), bytes(month.read_bytes))))
+                (fact("Errors since mount", grouped(errors.values().sum())))
             }
-            @if backend.errors.is_some() { (fact("Errors since mount", grouped(failed))) }
         }
     }
 }
 
-fn actions(view: &View, backend: &Backend) -> Markup {
+fn actions(view: &View, backend: &Location) -> Markup {
     let either = |is_set: bool, on: (&str, &str), off: (&str, &str)| {
         let (action, words) = if is_set { off } else { on };
         button(action, words)
@@ -104,13 +104,13 @@ fn actions(view: &View, backend: &Backend) -> Markup {
         form.actions method="post" action={ "/backends/" (backend.id) } {
             (button("test", "Test"))
             (button("recover", "Reconnect and verify"))
-            (either(backend.paused, ("pause", "Pause"), ("resume", "Resume")))
+            (either(backend.is(|one| one.paused), ("pause", "Pause"), ("resume", "Resume")))
             @if view.may(Role::Admin) {
                 @if Removable::of(&backend.url).is_some() {
                     (either(backend.state == BackendState::Down, ("eject", "Eject"), ("undo_eject", "Use again")))
                 }
-                (either(backend.read_only, ("read_only", "Make read-only"), ("writable", "Make writable")))
-                @if backend.draining {
+                (either(backend.is(|one| one.read_only), ("read_only", "Make read-only"), ("writable", "Make writable")))
+                @if backend.is(|one| one.draining) {
                     (button("stop_drain", "Stop draining"))
                 } @else {
                     a.button.danger href={ "/backends/" (backend.id) "/drain" } { "Drain…" }
@@ -171,7 +171,7 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
 }
 
 /// Saves the settings form, or shows it again with its errors.
-async fn configure(view: &View, backend: &Backend, mut fields: Fields) -> FormResult {
+async fn configure(view: &View, backend: &Location, mut fields: Fields) -> FormResult {
     view.caller.need(Action::SetBackend.role())?;
     let values = backend_form::parse_form(&backend.url, &mut fields);
     let mut notice = html! {};

@@ -18,7 +18,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::operations::backend::heal::SimulateLoss;
 use crate::protocol::operations::backend::migration::Rebalance;
 use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::volume::{Location, as_backends};
+use crate::protocol::operations::status::volume::Location;
 use crate::types::grouped;
 
 /// Serves `GET /backends`.
@@ -58,7 +58,7 @@ pub(crate) async fn backends(view: View) -> Page {
 }
 
 fn table(locations: &[Location], can_choose: bool) -> Markup {
-    let all = &as_backends(locations);
+    let all = locations;
     html! {
         table {
             (head(&["Name", "State", "#Copies", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
@@ -79,7 +79,7 @@ fn table(locations: &[Location], can_choose: bool) -> Markup {
                         (number("Used", used(backend)))
                         (cell("Failure domain", failure_domain(backend, all)))
                         (number("Read latency", read_time(backend)))
-                        (number("Monthly cost", price(backend.cost_per_month.as_deref())))
+                        (number("Monthly cost", price(backend.backend().map(|one| &*one.cost_per_month))))
                     }
                 }
             }

@@ -19,9 +19,9 @@ use crate::metadata::{EventQuery, Severity};
 use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::cluster::GetCluster;
 use crate::protocol::operations::status::events::ListEvents;
-use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, Move, VolumeState};
+use crate::protocol::operations::status::report::{Alarm, GetStatus, Move, VolumeState};
 use crate::protocol::operations::status::safety::Safety;
-use crate::protocol::operations::status::volume::{Location, VolumeStatus, as_backends};
+use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::types::grouped;
 
 /// Number of events shown on the overview.
@@ -173,10 +173,10 @@ fn percent(part: u64, all: u64) -> String {
 fn efficiency(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let outages = Outages::of(&status.backends);
-    let still_counted = as_backends(&status.backends).into_iter().filter(|backend| {
-        backend.copies_count && backend.copies > 0 && outages.ids().contains(&backend.id)
+    let still_counted = status.backends.iter().filter(|backend| {
+        backend.is_counted() && backend.copies > 0 && outages.ids().contains(&backend.id)
     });
-    let still_counted: Vec<String> = still_counted.map(|backend| backend.id).collect();
+    let still_counted: Vec<String> = still_counted.map(|backend| backend.id.clone()).collect();
     let value = html! {
         (percent(pins.at_target + pins.over_max, pins.total))
         @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (named(&still_counted)) "." } }
@@ -216,7 +216,7 @@ fn backends(all: &[Location], recovery: Option<&Safety>) -> Markup {
         table {
             (head(&["Name", "State", "Privacy", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
             tbody {
-                @for backend in &as_backends(all) {
+                @for backend in all {
                     tr {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", backend_state(backend)))
@@ -238,7 +238,7 @@ fn backends(all: &[Location], recovery: Option<&Safety>) -> Markup {
 }
 
 /// Renders a backend's state and its last error.
-pub(super) fn backend_state(backend: &Backend) -> Markup {
+pub(super) fn backend_state(backend: &Location) -> Markup {
     let (class, word) = backend_style(backend);
     html! {
         (badge(class, word))

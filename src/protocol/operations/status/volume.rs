@@ -1,15 +1,14 @@
 //! The responses of `cairn status` and `cairn backend list`.
 //!
-//! The released [`Backend`] can read a [`Location`] but not write it: it omits fields that are
-//! `null` on the wire, and adds fields to the local store.
+//! The released [`Backend`](super::report::Backend) can read a [`Location`] but not write it: it
+//! omits fields that are `null` on the wire, and adds fields to the local store.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::report::{
-    Alarm, Backend, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts, QueueCounts,
-    VolumeState,
+    Alarm, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts, QueueCounts, VolumeState,
 };
 use super::safety::Safety;
 use crate::backends::encryption::state::EncryptionState;
@@ -153,75 +152,36 @@ pub(crate) struct BackendDetails {
 }
 
 impl Location {
+    /// Returns `None` for the local store.
+    pub fn backend(&self) -> Option<&BackendDetails> {
+        match &self.details {
+            LocationDetails::Backend(details) => Some(details),
+            LocationDetails::Local { .. } => None,
+        }
+    }
+
+    /// Returns whether this is a backend for which `condition` holds.
+    pub fn is(&self, condition: impl FnOnce(&BackendDetails) -> bool) -> bool {
+        self.backend().is_some_and(condition)
+    }
+
+    pub fn is_counted(&self) -> bool {
+        self.backend().is_none_or(|details| details.copies_count)
+    }
+
+    pub fn is_cache(&self) -> bool {
+        matches!(&self.details, LocationDetails::Local { role, .. } if role == "cache")
+    }
+
+    pub fn cache(&self) -> Option<&CacheUse> {
+        let LocationDetails::Local { cache, .. } = &self.details else { return None };
+        cache.as_ref()
+    }
+
     /// Returns how far the location is encrypted, and whether it is public.
     pub fn privacy(&self) -> (Option<EncryptionState>, bool) {
-        match &self.details {
-            LocationDetails::Backend(details) => (details.encryption, details.public),
-            LocationDetails::Local { .. } => (None, false),
-        }
+        self.backend().map_or((None, false), |details| (details.encryption, details.public))
     }
-}
-
-impl From<Location> for Backend {
-    fn from(location: Location) -> Self {
-        let common = Self {
-            id: location.id,
-            kind: location.kind,
-            url: location.url,
-            state: location.state,
-            copies: location.copies,
-            used_bytes: location.used_bytes,
-            capacity_bytes: location.capacity_bytes,
-            domain: location.domain,
-            last_error: location.last_error,
-            alarm_bytes: location.alarm_bytes,
-            draining: false,
-            read_only: false,
-            paused: false,
-            copies_count: true,
-            stopped: false,
-            stop_bytes: None,
-            role: None,
-            cache: None,
-            cost_per_month: None,
-            spent_this_month: None,
-            month: None,
-            tier: None,
-            latency_ms: None,
-            read_bytes: None,
-            read_mib_ms: None,
-            send_mib_ms: None,
-            answers_by_ms: None,
-            errors: None,
-        };
-        match location.details {
-            LocationDetails::Local { role, cache } => Self { role: Some(role), cache, ..common },
-            LocationDetails::Backend(details) => Self {
-                draining: details.draining,
-                read_only: details.read_only,
-                paused: details.paused,
-                copies_count: details.copies_count,
-                stop_bytes: details.stop_bytes,
-                stopped: details.stopped,
-                tier: details.tier,
-                read_mib_ms: details.read_mib_ms,
-                send_mib_ms: details.send_mib_ms,
-                cost_per_month: Some(details.cost_per_month),
-                spent_this_month: Some(details.spent_this_month),
-                month: Some(details.month),
-                latency_ms: Some(details.latency_ms),
-                read_bytes: Some(details.read_bytes),
-                answers_by_ms: Some(details.answers_by_ms),
-                errors: Some(details.errors),
-                ..common
-            },
-        }
-    }
-}
-
-/// Converts locations to the form that has the same fields for every kind.
-pub(crate) fn as_backends(locations: &[Location]) -> Vec<Backend> {
-    locations.iter().cloned().map(Backend::from).collect()
 }
 
 #[cfg(test)]
@@ -251,6 +211,12 @@ mod tests {
         ]);
         let locations: Vec<Location> = decode(wire.clone()).unwrap();
         assert_eq!(encode(&locations).unwrap(), wire);
-        assert_eq!(as_backends(&locations), decode::<Vec<Backend>>(wire).unwrap());
+        let released: Vec<super::super::report::Backend> = decode(wire).unwrap();
+        assert_eq!(released.len(), locations.len());
+        for (old, new) in released.iter().zip(&locations) {
+            assert_eq!((&old.id, old.copies_count), (&new.id, new.is_counted()));
+            assert_eq!(old.cache.as_ref(), new.cache());
+            assert_eq!(old.latency_ms, new.backend().map(|details| details.latency_ms));
+        }
     }
 }
