@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use super::error::{Error, failed, usage};
 use super::operation::{Context, Operation, Registered, register};
 use super::policy::rules;
-use crate::config::{CapacityConfig, Config, ConfigError, ReplicationConfig, Upkeep};
+use crate::config::{Config, ConfigError, Upkeep};
 use crate::metadata::EventKind;
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::settings::{
-    CapacitySettings, ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings,
-    ReplicationSettings, SetSettings, VolumeSettings,
+    ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings, SetSettings, VolumeSettings,
 };
+use crate::protocol::request::{decode, encode};
 use crate::volume::settings::protections::Protections;
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
@@ -21,7 +21,7 @@ pub(crate) const OPERATIONS: &[Registered] =
 
 impl Operation for GetSettings {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings, Error> {
-        Ok(current(volume))
+        current(volume)
     }
 }
 
@@ -45,7 +45,7 @@ impl Operation for SetSettings {
             "" => None,
             text => Some(rules::set_volume(volume, text, progress)?.contents),
         };
-        Ok(ChangedSettings { settings: current(volume), contents, at_next_mount })
+        Ok(ChangedSettings { settings: current(volume)?, contents, at_next_mount })
     }
 }
 
@@ -75,51 +75,16 @@ impl Operation for ConfirmSettings {
 }
 
 /// Returns the volume's policy and its replication and capacity settings.
-fn current(volume: &Volume) -> VolumeSettings {
-    let (policy, upkeep) = (volume.policy.read().clone(), volume.upkeep.read().clone());
-    // No `..`, so that a new setting cannot be left out of the response.
-    let ReplicationConfig {
-        automatic,
-        call_deadline_s,
-        level_deadline_s,
-        probe_interval_s,
-        retry_interval_s,
-        grace_s,
-        check_interval_s,
-        proof_age_s,
-        scrub_days,
-        scrub_bytes_per_second,
-        sample_contents,
-        dedup_proof_s,
-        collect_interval_s,
-        collect_grace_s,
-    } = upkeep.replication;
-    let CapacityConfig { alarm_bytes, local_alarm_bytes, cost_ceiling } = upkeep.capacity;
-    VolumeSettings {
+fn current(volume: &Volume) -> Result<VolumeSettings, Error> {
+    let policy = volume.policy.read().clone();
+    let upkeep = volume.upkeep.read().clone();
+    // The response has the keys of the two sections.
+    Ok(VolumeSettings {
         policy: policy.to_string(),
         values: policy,
-        replication: ReplicationSettings {
-            automatic,
-            call_deadline_s,
-            level_deadline_s,
-            probe_interval_s,
-            retry_interval_s,
-            grace_s,
-            check_interval_s,
-            proof_age_s,
-            scrub_days,
-            scrub_bytes_per_second: scrub_bytes_per_second.0,
-            sample_contents,
-            dedup_proof_s,
-            collect_interval_s,
-            collect_grace_s,
-        },
-        capacity: CapacitySettings {
-            alarm_bytes: alarm_bytes.0,
-            local_alarm_bytes: local_alarm_bytes.0,
-            cost_ceiling,
-        },
-    }
+        replication: decode(encode(&upkeep.replication)?)?,
+        capacity: decode(encode(&upkeep.capacity)?)?,
+    })
 }
 
 /// Writes `values` to `cairn.toml`, applies the runtime settings and returns the changed keys.

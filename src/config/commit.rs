@@ -58,9 +58,9 @@ mod tests {
     fn intervals_are_set_and_checked() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), crate::config::template::TEMPLATE).unwrap();
-        assert_eq!(Settings::load(dir.path()).unwrap().0, Settings::default());
+        assert_eq!(Settings::load(dir.path()).unwrap(), Settings::default());
         set(dir.path(), "commit.interval_s", "30").unwrap();
-        assert_eq!(Settings::load(dir.path()).unwrap().0.commit.interval().as_secs(), 30);
+        assert_eq!(Settings::load(dir.path()).unwrap().commit.interval().as_secs(), 30);
         assert!(set(dir.path(), "commit.interval_s", "0").unwrap_err().contains("from 1 to"));
         assert!(set(dir.path(), "commit.interval", "1").unwrap_err().contains("`interval_s`"));
     }

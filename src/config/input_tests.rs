@@ -88,7 +88,7 @@ fn typed_values_equal_their_plain_form() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), TEMPLATE).unwrap();
         set(dir.path(), &[(&key.to_uppercase(), text)]).unwrap();
-        assert_eq!(Settings::load(dir.path()).unwrap().0, overridden, "{key}");
+        assert_eq!(Settings::load(dir.path()).unwrap(), overridden, "{key}");
         let ceiling = |settings: &Settings| settings.config.capacity.ceiling();
         assert!(
             overridden == expected

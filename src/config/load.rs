@@ -244,9 +244,22 @@ pub(crate) struct Settings {
     pub schedules: Vec<ScheduleSpec>,
 }
 
+/// Gives access to the sections that the released type has.
+impl std::ops::Deref for Settings {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
 impl Settings {
     /// Like [`Config::load`], but includes the sections that it lacks.
-    pub fn load(volume: &Path) -> Result<(Self, super::load::Origins), ConfigError> {
+    pub fn load(volume: &Path) -> Result<Self, ConfigError> {
+        Ok(Self::load_with_origins(volume)?.0)
+    }
+
+    pub fn load_with_origins(volume: &Path) -> Result<(Self, Origins), ConfigError> {
         Config::load_settings(volume, &|name| std::env::var(name).ok())
     }
 }

@@ -74,7 +74,7 @@ impl Volume {
     ) -> Result<Self, Failure> {
         let identity = Identity::load(dir)?;
         let LockedDirectory { folder_owner, lock, bridge } = LockedDirectory::take(dir, start)?;
-        let (config, _) = Config::load(dir).map_err(usage)?;
+        let config = Settings::load(dir).map_err(usage)?;
         let memory = MemoryPlan::of(&config).map_err(usage)?;
         // Checked before the volume is taken from another owner.
         config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
@@ -96,7 +96,7 @@ impl Volume {
             startup.run(&config, &registry)?;
         let role = Role::decide(start, follower);
         let mode = &role.restrict(mode.clone());
-        let (settings, _) = Settings::load(dir).map_err(usage)?;
+        let settings = Settings::load(dir).map_err(usage)?;
         // Opening the store truncates unindexed data, so the index must be durable first: a crash
         // must not bring back entries for that data.
         namespace.engine().persist().map_err(failed)?;

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::identity::{Identity, Lock};
 use crate::backends::BackendSpec;
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::content::{Profile, inline_block, is_self_contained};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{
@@ -195,7 +195,7 @@ impl Stage {
         recovered: &Recovered,
         survey: &Survey,
     ) -> Result<(), Failure> {
-        let (config, _) = Config::load(volume).map_err(failed)?;
+        let config = Settings::load(volume).map_err(failed)?.config;
         fs::copy(Config::path(volume), Config::path(&self.dir)).map_err(failed)?;
         Config::set_policy(&self.dir, &recovered.policy).map_err(failed)?;
         for name in config.policies.keys().chain(recovered.definitions.keys()) {

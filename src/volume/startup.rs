@@ -16,7 +16,7 @@ use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::{Backend, BackendError, BackendSpec, Unplugged, copy_indexes, wrap};
-use crate::config::{Config, MemoryPlan};
+use crate::config::{Config, MemoryPlan, Settings};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
@@ -337,7 +337,7 @@ impl Startup<'_> {
 
     /// Opens the configured backends and merges aliases.
     fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>, Failure> {
-        let (config, _) = Config::load(self.dir).map_err(usage)?;
+        let config = Settings::load(self.dir).map_err(usage)?;
         let records = || -> Result<BTreeMap<BackendId, BackendRecord>, Failure> {
             Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
         };

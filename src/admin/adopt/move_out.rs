@@ -22,7 +22,7 @@ use super::plain_files::PlainFiles;
 use super::protection::{await_contents, await_names};
 use super::report::{Findings, Meter, Moved, cannot};
 use crate::admin::ticking::with_ticks;
-use crate::config::{Config, LocalChange, LocalRole};
+use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::runtime::{Room, failpoint, has_writer, rename_new};
@@ -73,7 +73,7 @@ pub(crate) fn prepare(
 
 /// Lets the next session drop local blocks without downloading them again.
 pub(crate) fn become_cache(volume: &Path) -> Result<(), Failure> {
-    let (config, _) = Config::load(volume).map_err(failed)?;
+    let config = Settings::load(volume).map_err(failed)?;
     if config.backends.is_empty() || config.store.role == LocalRole::Cache {
         return Ok(());
     }

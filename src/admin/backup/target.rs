@@ -31,7 +31,7 @@ impl From<BackupError> for Error {
 
 /// Reads the current `cairn.toml`.
 pub(crate) fn settings(volume: &Volume) -> Result<Settings, Error> {
-    Ok(Settings::load(&volume.dir).map_err(usage)?.0)
+    Ok(Settings::load(&volume.dir).map_err(usage)?)
 }
 
 pub(crate) fn find_schedule<'s>(

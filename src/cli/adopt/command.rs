@@ -26,7 +26,7 @@ use crate::cli::key::setup::ensure_keys;
 use crate::cli::mount::command::mount_existing;
 use crate::cli::output::{Output, ask, is_interactive, shown};
 use crate::cli::volume::setup::volume_dir;
-use crate::config::{Config, LocalChange};
+use crate::config::{Config, LocalChange, Settings};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
@@ -132,7 +132,7 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<(), Fa
     } else if Transition::Adopting.folder(volume)?.is_some() {
         return busy(format!("first run {}", Suggestion::cairn("umount").on(volume)));
     }
-    let (config, _) = Config::load(volume).map_err(usage)?;
+    let config = Settings::load(volume).map_err(usage)?;
     for url in &request.backends {
         let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
         if !config.backends.iter().any(|known| known.is_same_backend(&spec)) {
@@ -164,7 +164,7 @@ fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<(), Failur
     } else if !urls.is_empty() {
         add_to_unmounted(dir, &Vec::from_iter(&urls), &StartOptions::new(Intent::Own))?;
     }
-    let (config, _) = Config::load(dir).map_err(usage)?;
+    let config = Settings::load(dir).map_err(usage)?;
     if exists && local != LocalChange::default() {
         check_local(&local, config.store.role, config.backends.len())?;
         Config::set_local(dir, &local).map_err(failed)?;
@@ -223,7 +223,7 @@ fn conclude(
         ByteSize(bytes)
     )];
     lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));
-    let (config, _) = Config::load(volume).map_err(usage)?;
+    let config = Settings::load(volume).map_err(usage)?;
     if let Some(backend) = config.backends.first() {
         // Without `disk=`, the command also works with a disk that replaces this one.
         let recover = Suggestion::cairn("recover --from").arg(backend.unpinned().url).on(volume);

@@ -12,7 +12,7 @@ use crate::backends::{BackendSpec, overlaps};
 use crate::cli::client::is_same_directory;
 use crate::cli::mount::command::check_mountpoint;
 use crate::cli::output::{Output, shown};
-use crate::config::{Config, LocalChange, LocalRole};
+use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::replication::Policy;
 use crate::runtime::{Room, uses_below, watchers_of};
@@ -103,8 +103,8 @@ impl Plan {
         check_folder(&volume)?;
         refuse_shared(&volume)?;
         let is_resumed = is_resumed(&folder, &volume)?;
-        let config = Identity::exists(&volume).then(|| Config::load(&volume)).transpose();
-        let config = config.map_err(usage)?.map(|(config, _)| config);
+        let config = Identity::exists(&volume).then(|| Settings::load(&volume)).transpose();
+        let config = config.map_err(usage)?.map(|all| all.config);
         let mut backends = config.as_ref().map(|one| one.backends.clone()).unwrap_or_default();
         let added = new_backends(urls, &backends)?;
         for path in backends.iter().chain(&added).filter_map(BackendSpec::path) {

@@ -17,7 +17,7 @@ use crate::cli::client::Target;
 use crate::cli::key::plaintext::confirm_plaintext;
 use crate::cli::key::setup::ensure_keys_of;
 use crate::cli::output::{Output, is_interactive};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
@@ -385,8 +385,7 @@ fn set(
         }
     }
     let target = Target::of_volume_or_path(mount, volume)?;
-    let specs =
-        Config::load(target.volume()).map(|(config, _)| config.backends).unwrap_or_default();
+    let specs = Settings::load(target.volume()).map(|all| all.config.backends).unwrap_or_default();
     // The volume reports an unknown backend or an invalid setting.
     let old = specs.iter().find(|spec| spec.id.as_str() == request.id);
     let new = old.and_then(|old| old.with(&request.values).ok());

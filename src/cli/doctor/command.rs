@@ -12,7 +12,7 @@ use crate::backends::encryption::key_store::KeyStore;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::status::cluster::{ClusterRole, GetCluster};
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
@@ -91,8 +91,8 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         directory::free_space(dir),
         directory::mount(dir),
     ];
-    let config = match Config::load(dir) {
-        Ok((config, _)) => config,
+    let config = match Settings::load(dir) {
+        Ok(all) => all.config,
         Err(error) => {
             checks.push(Check("settings").error(error, "correct that line, or remove it"));
             return checks;

@@ -17,7 +17,7 @@ use crate::backends::{BackendSpec, is_public};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, print_stderr, shown};
 use crate::cli::table::Table;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::daemon::has_joined;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::backend::keys::{EncryptedBackend, ListEncrypted, SyncKeys};
@@ -136,7 +136,7 @@ struct KeyCommand<'o> {
 
 pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let target = Target::of_volume(volume)?;
-    let mut specs = Config::load(target.volume()).map_err(usage)?.0.backends;
+    let mut specs = Settings::load(target.volume()).map_err(usage)?.config.backends;
     specs.retain(BackendSpec::is_encrypted);
     let command = KeyCommand { keys: KeyStore::of_volume(target.volume()), target, specs, output };
     match verb {

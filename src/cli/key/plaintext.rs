@@ -5,12 +5,12 @@ use std::path::Path;
 use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
 use crate::backends::{BackendSpec, plaintext_warning};
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::protocol::failure::{Failure, failed};
 
 /// Returns the backends of a volume. The command itself reports a file that cannot be read.
 fn backends_of(dir: &Path) -> Vec<BackendSpec> {
-    Config::load(dir).map(|(config, _)| config.backends).unwrap_or_default()
+    Settings::load(dir).map(|all| all.config.backends).unwrap_or_default()
 }
 
 /// Returns the warnings for the backends at `urls`, which join those of the volume in `dir`.

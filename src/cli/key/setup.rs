@@ -8,7 +8,7 @@ use crate::backends::encryption::keyring::NewSlot;
 use crate::backends::{BackendSpec, is_public};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, print_stderr, shell_word};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::daemon::has_joined;
 use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::backend::keys::EditKeys;
@@ -29,7 +29,7 @@ pub(super) fn print_recovery_key(key: &Secret) {
 
 /// Fails if the volume has lost its keyring, which a new one would not replace.
 pub(super) fn refuse_second_keyring(dir: &Path) -> Result<(), Failure> {
-    let (config, _) = Config::load(dir).map_err(usage)?;
+    let config = Settings::load(dir).map_err(usage)?;
     let may_have_keys = |spec: &&BackendSpec| !key_files(spec).is_ok_and(|files| files.is_empty());
     match config.backends.iter().filter(|spec| spec.is_encrypted()).find(may_have_keys) {
         Some(spec) => Err(usage(format!(
@@ -43,7 +43,7 @@ pub(super) fn refuse_second_keyring(dir: &Path) -> Result<(), Failure> {
 /// Changes the keyring on the writer, which in a cluster is the leader.
 pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Result<(), Failure> {
     let dir = target.volume();
-    let (config, _) = Config::load(dir).map_err(usage)?;
+    let config = Settings::load(dir).map_err(usage)?;
     if !has_joined(dir) && !config.backends.iter().any(BackendSpec::is_encrypted) {
         return KeyStore::of_volume(dir).apply(&edit).map_err(key_failure);
     }

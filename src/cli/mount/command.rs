@@ -25,7 +25,7 @@ use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::volume::setup::create_options;
-use crate::config::{Config, LocalChange};
+use crate::config::{Config, LocalChange, Settings};
 use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
 use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -148,7 +148,7 @@ fn mount_with_options(
         }
         return Ok(());
     }
-    let (config, _) = Config::load(&dir).map_err(|e| usage(e.to_string()))?;
+    let config = Settings::load(&dir).map_err(|e| usage(e.to_string()))?;
     let filter = level.unwrap_or(&config.log.level);
     init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
     if request.ready.is_none() && !mode.read_only {
@@ -321,7 +321,7 @@ fn prepare(
         _ => prepare_shared(dir, (request, options), (sharing, start), prepare_own)?,
     }
     if exists && change != LocalChange::default() {
-        let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
+        let config = Settings::load(dir).map_err(|e| usage(e.to_string()))?;
         check_local(&change, config.store.role, config.backends.len())?;
         Config::set_local(dir, &change).map_err(failed)?;
     }
@@ -344,7 +344,7 @@ fn prepare_volume(
         print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
     }
-    let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
+    let config = Settings::load(dir).map_err(|e| usage(e.to_string()))?;
     let mut new = Vec::new();
     for url in &request.backends {
         let spec =

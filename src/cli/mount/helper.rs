@@ -178,8 +178,7 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<(),
     if Identity::exists(volume) {
         Identity::load(volume)?;
         let invalid = |text: String| Failure::new(ErrorCode::Usage, text);
-        let (config, _) =
-            crate::config::Config::load(volume).map_err(|e| invalid(e.to_string()))?;
+        let config = crate::config::Settings::load(volume).map_err(|e| invalid(e.to_string()))?;
         let policy = config.policy().overridden_by(&options.policy.join(","));
         policy.map_err(|e| invalid(e.to_string()))?;
     }

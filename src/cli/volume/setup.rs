@@ -126,7 +126,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
         crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
     }
     let identity = Volume::create(&dir, &options)?;
-    let (config, _) = Config::load(&dir).map_err(usage)?;
+    let config = Settings::load(&dir).map_err(usage)?;
     for warning in config.backends.iter().filter_map(public_warning) {
         output.note(&format!("warning: {warning}"));
     }
@@ -217,7 +217,7 @@ fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
 
 fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let dir = Target::of_volume(volume)?.volume().to_owned();
-    let (settings, origins) = Settings::load(&dir).map_err(usage)?;
+    let (settings, origins) = Settings::load_with_origins(&dir).map_err(usage)?;
     let values = serde_json::to_value(&settings).map_err(failed)?;
     let config = settings.config;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());

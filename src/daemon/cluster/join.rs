@@ -7,7 +7,7 @@ use super::etcd::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use crate::backends::BackendSpec;
-use crate::config::{Config, LocalChange};
+use crate::config::{LocalChange, Settings};
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::Bridge;
@@ -82,7 +82,7 @@ impl Joining<'_> {
 
     /// Makes sure that nobody else has the volume mounted, and that its backends have a checkpoint.
     fn publish(&self) -> Result<VolumeRecord, Failure> {
-        let (config, _) = Config::load(self.dir).map_err(usage)?;
+        let config = Settings::load(self.dir).map_err(usage)?;
         if config.backends.is_empty() {
             return Err(usage(
                 "a cluster needs a backend that all of its nodes reach; add --backend URL",

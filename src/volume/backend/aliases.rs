@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backends::{Backend, BackendError, BackendSpec};
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::machine::plus;
@@ -95,7 +95,7 @@ pub(crate) fn merge(
     let event = EventRecord::new(now, EventKind::BackendRemoved, duplicate.as_str());
     namespace.append_event(&event.detail(&notice)).map_err(failed)?;
     namespace.engine().persist().map_err(failed)?;
-    let (mut config, _) = Config::load(dir).map_err(failed)?;
+    let mut config = Settings::load(dir).map_err(failed)?.config;
     config.backends.retain(|spec| spec.id != *duplicate);
     Config::set_backends(dir, &config.backends).map_err(failed)?;
     Ok(notice)

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::backends::BackendSpec;
-use crate::config::{Config, LocalChange, LocalRole};
+use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{Follower, PATCH_FILE, load_head};
 use crate::runtime::{Clock, SystemClock};
@@ -68,7 +68,7 @@ pub(crate) fn set_credentials<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
 ) -> Result<(), Failure> {
-    let before = Config::load(dir).map_err(usage)?.0.backends;
+    let before = Settings::load(dir).map_err(usage)?.config.backends;
     let mut specs = before.clone();
     for url in urls {
         let given = BackendSpec::parse(url, &[]).map_err(usage)?;

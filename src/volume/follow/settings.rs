@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::backends::BackendSpec;
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::metadata::checkpoint::Manifest;
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::Policy;
@@ -18,7 +18,7 @@ pub(crate) fn adopt_settings(
     manifest: &Manifest,
     reachable: &[BackendId],
 ) -> Result<Config, Failure> {
-    let (config, _) = Config::load(dir).map_err(failed)?;
+    let config = Settings::load(dir).map_err(failed)?;
     let policy: Policy = manifest.policy.parse().map_err(failed)?;
     if config.policy() != policy {
         Config::set_policy(dir, &policy).map_err(failed)?;
@@ -47,5 +47,5 @@ pub(crate) fn adopt_settings(
     if specs != config.backends {
         Config::set_backends(dir, &specs).map_err(failed)?;
     }
-    Ok(Config::load(dir).map_err(failed)?.0)
+    Ok(Settings::load(dir).map_err(failed)?.config)
 }

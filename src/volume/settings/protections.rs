@@ -156,7 +156,7 @@ impl Protections {
     /// Adds them to the volume's settings, and keeps existing ones of the same name. Returns those
     /// that were added. Its `omitted` has the others, with the reason.
     pub fn enable(self, dir: &Path) -> Result<Self, Failure> {
-        let (mut settings, _) = Settings::load(dir).map_err(failed)?;
+        let mut settings = Settings::load(dir).map_err(failed)?;
         let mut added = Self { omitted: self.omitted, ..Self::default() };
         for spec in self.schedules {
             let checked = if settings.schedules.iter().any(|known| known.name == spec.name) {

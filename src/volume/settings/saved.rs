@@ -100,7 +100,7 @@ impl SavedSettings {
     }
 
     fn of(dir: &Path) -> Result<Self, Failure> {
-        let (settings, origins) = Settings::load(dir).map_err(failed)?;
+        let (settings, origins) = Settings::load_with_origins(dir).map_err(failed)?;
         let [current, defaults] = [&settings, &Settings::default()]
             .map(|all| serde_json::to_value(all).unwrap_or_default());
         let mut saved = Self {

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::delivery::{HookResult, Payload};
 use super::{email, webhook};
-use crate::config::{Config, ConfigError, HookConfig};
+use crate::config::{ConfigError, HookConfig, Settings};
 use crate::metadata::{EventKind, PathFinder};
 use crate::protocol::operations::status::events::{HookTest, HookTests};
 use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
@@ -315,7 +315,7 @@ impl Hooks {
 /// Implements `cairn hooks test`: sends a test alarm to each hook and waits for the results.
 /// It tests the hooks that `cairn.toml` has now, so that they can be corrected without a remount.
 pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
-    let configured = Config::load(&volume.dir)?.0.hooks;
+    let configured = Settings::load(&volume.dir)?.config.hooks;
     let alarm = Alarm {
         kind: AlarmKind::Test,
         subject: "volume".into(),
