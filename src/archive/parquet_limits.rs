@@ -10,6 +10,7 @@ use std::path::Path;
 use parquet::file::metadata::ParquetMetaDataReader;
 
 use super::error::ArchiveError;
+use crate::backends::PageHeader;
 use crate::metadata::MetadataError;
 use crate::types::{ByteSize, grouped};
 
@@ -20,7 +21,6 @@ const MAX_FOOTER: u64 = 16 << 20;
 const VALUE_COST: u64 = 8;
 /// Page headers may carry statistics, which writers keep short.
 const MAX_HEADER: usize = 16 << 10;
-const MAX_NESTING: u8 = 4;
 
 pub(super) fn too_large(what: &str) -> ArchiveError {
     ArchiveError::Unusable(format!(
@@ -81,60 +81,9 @@ fn largest_page(file: &File, mut at: u64, end: u64) -> std::io::Result<Option<u6
     while at < end {
         let head = &mut buffer[..MAX_HEADER.min((end - at) as usize)];
         file.read_exact_at(head, at)?;
-        let mut header = Header { rest: head, decoded: 0, stored: 0, values: 0 };
-        if header.fields(0).is_none() {
-            return Ok(None);
-        }
+        let Some(header) = PageHeader::parse(head) else { return Ok(None) };
         largest = largest.max(header.decoded + header.values * VALUE_COST);
-        at += (head.len() - header.rest.len()) as u64 + header.stored;
+        at += header.len as u64 + header.stored;
     }
     Ok(Some(largest))
-}
-
-/// A parser for one `PageHeader`.
-struct Header<'b> {
-    rest: &'b [u8],
-    decoded: u64,
-    stored: u64,
-    values: u64,
-}
-
-impl Header<'_> {
-    fn varint(&mut self) -> Option<u64> {
-        let (value, rest) = unsigned_varint::decode::u64(self.rest).ok()?;
-        self.rest = rest;
-        Some(value)
-    }
-
-    /// Reads a zigzag integer. Rejects negative values, which are never valid sizes or field ids.
-    fn number(&mut self) -> Option<u64> {
-        self.varint().filter(|value| value & 1 == 0 && value >> 32 == 0).map(|value| value >> 1)
-    }
-
-    fn fields(&mut self, depth: u8) -> Option<()> {
-        let mut field = 0;
-        loop {
-            let byte = *self.rest.split_off_first()?;
-            if byte == 0 {
-                return Some(());
-            }
-            field = if byte >> 4 == 0 { self.number()? } else { field + u64::from(byte >> 4) };
-            match (byte & 0xf, depth, field) {
-                (5, 0, 2) => self.decoded = self.decoded.max(self.number()?),
-                (5, 0, 3) => self.stored = self.number()?,
-                // The value count is the first field of every page type's header.
-                (5, 1, 1) => self.values = self.values.max(self.number()?),
-                (_, 0, 2 | 3) | (_, 1, 1) => return None,
-                // Booleans, then integers, binary and structs.
-                (1 | 2, ..) => {}
-                (4..=6, ..) => _ = self.varint()?,
-                (8, ..) => {
-                    let len = self.varint()? as usize;
-                    self.rest = self.rest.get(len..)?;
-                }
-                (12, ..MAX_NESTING, _) => self.fields(depth + 1)?,
-                _ => return None,
-            }
-        }
-    }
 }

@@ -72,6 +72,7 @@ pub(crate) use self::layout::pack::encoded::age_stream;
 #[cfg(any(test, fuzzing))]
 pub use self::layout::pack::fuzz::fuzz_pack;
 pub(crate) use self::layout::pack::index::copy_indexes;
+pub(crate) use self::layout::page_header::PageHeader;
 pub(crate) use self::layout::plain_folder::PlainFolder;
 pub use self::leaves::{Leaves, Source};
 pub(crate) use self::marker::MARKER;

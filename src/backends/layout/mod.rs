@@ -4,4 +4,5 @@ pub(super) mod as_is;
 pub(super) mod blocks;
 pub(super) mod bundle;
 pub(super) mod pack;
+pub(super) mod page_header;
 pub(super) mod plain_folder;
