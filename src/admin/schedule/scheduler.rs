@@ -49,7 +49,7 @@ impl Scheduler {
             return;
         }
         match Settings::load(&volume.dir) {
-            Ok((settings, _)) => self.specs = settings.schedules,
+            Ok(settings) => self.specs = settings.schedules,
             Err(error) => {
                 tracing::warn!(%error, "cannot read the schedules; the previous ones stay in effect");
                 return;

@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::types::Ino;
+use crate::types::{Backoff, Ino};
 
-/// The first retry delay. It doubles up to `MAX_BACKOFF`.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_mins(1);
+const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
 /// How often the table of nodes is swept.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -24,15 +22,15 @@ pub(crate) struct RetrySchedule {
 
 struct Retry {
     due: Instant,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl RetrySchedule {
     pub fn failed(&self, ino: Ino) {
         let mut files = self.files.lock();
-        let backoff =
-            files.get(&ino).map_or(INITIAL_BACKOFF, |retry| (retry.backoff * 2).min(MAX_BACKOFF));
-        files.insert(ino, Retry { due: Instant::now() + backoff, backoff });
+        let retry = files.entry(ino).and_modify(|retry| _ = retry.backoff.advance());
+        let retry = retry.or_insert(Retry { due: Instant::now(), backoff: DELAYS });
+        retry.due = Instant::now() + retry.backoff.delay();
         self.count.store(files.len(), Ordering::Release);
     }
 
@@ -53,7 +51,7 @@ impl RetrySchedule {
         let mut files = self.files.lock();
         let due = files.iter_mut().filter(|(_, retry)| retry.due <= now);
         due.map(|(ino, retry)| {
-            retry.due = now + retry.backoff;
+            retry.due = now + retry.backoff.delay();
             *ino
         })
         .collect()

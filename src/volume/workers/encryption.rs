@@ -11,12 +11,14 @@ use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::{EncryptionState, StateFile};
 use crate::replication::{BackendCollector, ReplicationError};
 use crate::runtime::{Next, Schedule, Worker};
-use crate::types::BackendId;
+use crate::types::{BackendId, Backoff};
 use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after an unfinished pass doubles up to this.
 const MAX_DELAY: Duration = Duration::from_mins(10);
+
+const DELAYS: Backoff = Backoff::new(POLL_INTERVAL, MAX_DELAY);
 
 fn is_unfinished(state: &StateFile) -> bool {
     matches!(state.progress().0, EncryptionState::Converting | EncryptionState::Rotating)
@@ -46,7 +48,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let keys = KeyStore::of_volume(&volume.dir);
     let schedule =
         Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());
-    let mut retries: HashMap<BackendId, (Instant, Duration)> = HashMap::new();
+    let mut retries: HashMap<BackendId, (Instant, Backoff)> = HashMap::new();
     let check = RecoveryCheck::new(volume);
     Worker::new("cairn-encrypt").every(schedule, move || {
         let mut specs = registry.specs();
@@ -55,8 +57,8 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
         specs.retain(|spec| registry.get(&spec.id).is_some() && needs_pass(&state_of(spec)));
         retries.retain(|id, _| specs.iter().any(|spec| spec.id == *id));
         for spec in specs {
-            let (due, delay) = retries.entry(spec.id.clone()).or_insert((Instant::now(), POLL_INTERVAL));
-            if *delay < MAX_DELAY {
+            let (due, delay) = retries.entry(spec.id.clone()).or_insert((Instant::now(), DELAYS));
+            if delay.delay() < MAX_DELAY {
                 registry.activity().note();
             }
             if *due > Instant::now() {
@@ -71,8 +73,8 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
                     tracing::warn!(backend = %spec.id, %error, "cannot re-encrypt the backend; retrying later");
                 }
             }
-            *delay = (*delay * 2).min(MAX_DELAY);
-            *due = Instant::now() + *delay;
+            delay.advance();
+            *due = Instant::now() + delay.delay();
         }
         Next::Continue
     })

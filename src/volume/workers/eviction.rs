@@ -9,7 +9,7 @@ use crate::replication::{CacheState, Evictor};
 use crate::runtime::{Activity, Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
-use crate::types::ByteSize;
+use crate::types::{Backoff, ByteSize};
 use crate::volume::handle::Volume;
 
 /// How often the cache size is checked in the absence of a notification.
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// pause is short because readers may be waiting for space.
 const PASS_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 /// Bounds of the exponential backoff after a pass that found nothing to evict.
-const STALL_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 const WRITER_POLL: Duration = Duration::from_millis(200);
 /// Minimum interval between refreshes of the cache statistics. It grows so that refreshing takes at
 /// most a fifth of the time.
@@ -51,13 +51,13 @@ impl EvictionWorker {
     }
 
     fn run(self) {
-        let (mut stuck, mut shown): (Duration, Option<(Instant, Duration)>) =
-            (STALL_BACKOFF.0, None);
+        let mut stuck = STALL_BACKOFF;
+        let mut shown: Option<(Instant, Duration)> = None;
         while !self.shutdown.is_triggered() {
             let start = Instant::now();
             let rest = match self.evictor.pass() {
                 Ok(Some(done)) if done.wanted == 0 => {
-                    stuck = STALL_BACKOFF.0;
+                    stuck = STALL_BACKOFF;
                     let due = |(at, took): (Instant, Duration)| {
                         at.elapsed() >= STATE_REFRESH_INTERVAL.max(took * 5)
                     };
@@ -81,11 +81,11 @@ impl EvictionWorker {
                         "evicted"
                     );
                     if done.blocks > 0 || done.more {
-                        stuck = STALL_BACKOFF.0;
+                        stuck = STALL_BACKOFF;
                         start.elapsed().clamp(PASS_PAUSE.0, PASS_PAUSE.1)
                     } else {
-                        stuck = (stuck * 2).min(STALL_BACKOFF.1);
-                        (stuck / 2).max(start.elapsed() * 4)
+                        stuck.advance();
+                        (stuck.delay() / 2).max(start.elapsed() * 4)
                     }
                 }
                 // An import or export is blocking eviction.
@@ -96,8 +96,8 @@ impl EvictionWorker {
                     }
                     tracing::warn!(%error, "cache eviction failed; retrying");
                     self.store.looked(true);
-                    stuck = (stuck * 2).min(STALL_BACKOFF.1);
-                    stuck
+                    stuck.advance();
+                    stuck.delay()
                 }
             };
             self.pause(rest);

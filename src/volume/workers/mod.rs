@@ -6,8 +6,8 @@
 //! worker holds the components it needs instead of the `Volume`, and ends on the volume's shutdown
 //! signal.
 
+mod attempts;
 pub(crate) mod backend_gc;
-mod backoff;
 mod delivery;
 mod email;
 pub(crate) mod encryption;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backoff::Backoff;
+use super::attempts::Attempts;
 use crate::runtime::{Next, Schedule, Worker};
 use crate::types::BackendId;
 use crate::volume::handle::Volume;
@@ -18,7 +18,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let schedule =
         Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());
     let shutdown = volume.shutdown.clone();
-    let mut backoffs: HashMap<BackendId, Backoff> = HashMap::new();
+    let mut backoffs: HashMap<BackendId, Attempts> = HashMap::new();
     Worker::new("cairn-packs").every(schedule, move || {
         backoffs.retain(|id, _| registry.contains(id));
         for (id, _) in registry.reachable() {

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backoff::Backoff;
+use super::attempts::Attempts;
 use crate::metadata::{CopyRecord, CopyState, EventKind, Namespace, VerifyMethod};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{
@@ -67,13 +67,13 @@ impl RecoveryWorker {
         }
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
-        let mut attempts = Backoff::default();
-        let mut block_checks = Backoff::default();
+        let mut attempts = Attempts::default();
+        let mut block_checks = Attempts::default();
         let mut reachable = Vec::new();
         Worker::new("cairn-recover").every(schedule, move || {
             let now: Vec<_> = worker.registry.reachable().into_iter().map(|(id, _)| id).collect();
             if std::mem::replace(&mut reachable, now) != reachable {
-                attempts = Backoff::default();
+                attempts = Attempts::default();
             }
             if worker.awaits_backends() {
                 attempts.run(|| worker.attempt(&remove));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::backoff::Backoff;
+use super::attempts::Attempts;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::opens_by_listing_everything;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind};
@@ -115,7 +115,7 @@ impl RecoveryCheck {
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         let started = Instant::now();
-        let mut retries: HashMap<BackendId, Backoff> = HashMap::new();
+        let mut retries: HashMap<BackendId, Attempts> = HashMap::new();
         Worker::new("cairn-readiness").every(schedule, move || {
             let specs = check.registry.specs();
             retries.retain(|id, _| specs.iter().any(|spec| spec.id == *id));

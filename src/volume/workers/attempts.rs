@@ -1,0 +1,21 @@
+//! Spaces out the attempts of a polling worker after a failure.
+
+use std::time::{Duration, Instant};
+
+use crate::types::Backoff;
+
+const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(10));
+
+/// After a failure: when the next attempt is due, and the delays that follow.
+#[derive(Debug, Default)]
+pub(super) struct Attempts(Option<(Instant, Backoff)>);
+
+impl Attempts {
+    /// Calls `attempt` if it is due. It returns whether it succeeded.
+    pub fn run(&mut self, attempt: impl FnOnce() -> bool) {
+        if self.0.is_none_or(|(due, _)| due <= Instant::now()) {
+            let mut delays = self.0.map_or(DELAYS, |(_, delays)| delays);
+            self.0 = (!attempt()).then(|| (Instant::now() + delays.advance(), delays));
+        }
+    }
+}
