@@ -7,7 +7,6 @@ use serde_json::Value;
 use super::files::access::{denied, find_as, principal};
 use crate::metadata::Principal;
 use crate::protocol::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::GetPinStatus;
@@ -17,6 +16,7 @@ use crate::protocol::operations::status::history::GetHistory;
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::request::{Message, Request, decode, encode};
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{FileKind, Ino};
 use crate::volume::Volume;
 use crate::volume::lookup::split_path;
@@ -28,15 +28,15 @@ pub(crate) fn execute(
     volume: &Volume,
     user: &str,
     message: &Message,
-    run: impl FnOnce() -> Result<Value, Failure>,
-) -> Result<Value, Failure> {
+    run: impl FnOnce() -> Result<Value>,
+) -> Result<Value> {
     let who = principal(&Access::User(user.to_owned()))?;
     let refusal = || {
         let text = format!(
             "this request covers all files, but the token is bound to user {user}; use a token \
              that was created without --user"
         );
-        Failure::new(ErrorCode::Denied, text)
+        Error::new(ErrorCode::Denied, text)
     };
     match message.name() {
         ListBackends::NAME | GetHistory::NAME => {}
@@ -73,7 +73,7 @@ pub(crate) fn execute(
 }
 
 /// Requires read access to the whole subtree, because a path's CID depends on everything below it.
-fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<(), Failure> {
+fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<()> {
     let (names, what) = split_path(path)?;
     let ino = find_as(volume, who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
     if who.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
@@ -89,7 +89,7 @@ fn filter_entry(
     who: &Principal,
     (top, depth): (Ino, usize),
     mut entry: ListedEntry,
-) -> Result<Option<ListedEntry>, Failure> {
+) -> Result<Option<ListedEntry>> {
     let path: Vec<u8> = percent_decode_str(&entry.href).collect();
     let (names, what) = split_path(&path)?;
     let below = names.get(depth..).unwrap_or_default();

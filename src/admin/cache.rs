@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use super::backup::interruption::Interruption;
-use super::error::{Error, failed, usage};
 use super::operation::{Context, Operation, Registered, register};
 use super::ticking::with_ticks;
 use crate::content::is_self_contained;
@@ -14,6 +13,7 @@ use crate::protocol::operations::maintenance::{
 };
 use crate::replication::{KeptPaths, ReplicationError};
 use crate::runtime::Cancel;
+use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{ByteSize, Cid, FileKind, Ino, printable_path};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
@@ -38,8 +38,8 @@ fn in_batches(
     volume: &Volume,
     top: Ino,
     size: Amount,
-    work: &mut dyn FnMut(&[Cid], Amount) -> Result<(), Error>,
-) -> Result<Amount, Error> {
+    work: &mut dyn FnMut(&[Cid], Amount) -> Result<()>,
+) -> Result<Amount> {
     let mut total = Amount::default();
     let mut roots = Vec::new();
     let mut bytes = 0;
@@ -67,11 +67,11 @@ fn in_batches(
     Ok(total)
 }
 
-fn measure(volume: &Volume, top: Ino) -> Result<Amount, Error> {
+fn measure(volume: &Volume, top: Ino) -> Result<Amount> {
     in_batches(volume, top, EVICTION_BATCH, &mut |_, _| Ok(()))
 }
 
-fn require_cache(volume: &Volume) -> Result<(), Error> {
+fn require_cache(volume: &Volume) -> Result<()> {
     if volume.store.budget().is_some() {
         return Ok(());
     }
@@ -81,7 +81,7 @@ fn require_cache(volume: &Volume) -> Result<(), Error> {
     ))
 }
 
-fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool, Error> {
+fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool> {
     /// Ends the walk in a damaged tree.
     const MAX_DEPTH: usize = 4096;
     let mut at = ino;
@@ -95,12 +95,12 @@ fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool, Error> {
 }
 
 /// Resolves a path, and returns it as `cache ls` shows it.
-fn locate(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Error> {
+fn locate(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
     let (ino, text) = resolve(volume, path)?;
     Ok((ino, format!("/{}", text.trim_start_matches('/'))))
 }
 
-fn path_of(volume: &Volume, ino: Ino) -> Result<String, Error> {
+fn path_of(volume: &Volume, ino: Ino) -> Result<String> {
     Ok(printable_path(&volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default()))
 }
 
@@ -115,7 +115,7 @@ struct KeptAround {
 }
 
 impl KeptAround {
-    fn of(volume: &Volume, ino: Ino) -> Result<Self, Error> {
+    fn of(volume: &Volume, ino: Ino) -> Result<Self> {
         let mut around = Self::default();
         for kept in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
             if is_at_or_below(volume, kept, ino)? {
@@ -132,12 +132,7 @@ impl KeptAround {
 }
 
 /// Fails unless `bytes` fit in the cache beside the kept files.
-fn refuse_beyond_cache(
-    volume: &Volume,
-    path: &str,
-    bytes: u64,
-    kept: &KeptAround,
-) -> Result<(), Error> {
+fn refuse_beyond_cache(volume: &Volume, path: &str, bytes: u64, kept: &KeptAround) -> Result<()> {
     let Some(capacity) = volume.store.lasting_bytes().map_err(failed)? else { return Ok(()) };
     let mut others = 0;
     for ino in &kept.others.0 {
@@ -165,7 +160,7 @@ fn download(
     roots: &[Cid],
     interruption: &Interruption,
     progress: &mut dyn FnMut(u64),
-) -> Result<Result<(), ReplicationError>, Error> {
+) -> Result<Result<(), ReplicationError>> {
     let read_bytes = || volume.registry.statuses().iter().map(|one| one.read_bytes).sum::<u64>();
     let before = read_bytes();
     let cancel = Cancel::default();
@@ -185,10 +180,7 @@ fn download(
 }
 
 impl Operation for WarmCache {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<CachedPath, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<CachedPath> {
         let (ino, path) = locate(volume, &self.path)?;
         if volume.namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
             return Err(usage(format!("{path} is a symbolic link; name its target instead")));
@@ -230,10 +222,7 @@ impl Operation for WarmCache {
 }
 
 impl Operation for DropFromCache {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<DroppedPath, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<DroppedPath> {
         require_cache(volume)?;
         let (ino, path) = locate(volume, &self.path)?;
         let kept = KeptAround::of(volume, ino)?;
@@ -263,7 +252,7 @@ impl Operation for DropFromCache {
 }
 
 impl Operation for ListKept {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<KeptInCache, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<KeptInCache> {
         let mut kept = Vec::new();
         for ino in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
             let mut missing_files = 0;

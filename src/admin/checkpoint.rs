@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
 use crate::replication::{CheckpointStatus, ReplicationError};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{Cid, counted};
 use crate::volume::Volume;
 
@@ -15,7 +14,7 @@ pub(crate) const OPERATIONS: &[Registered] =
     &[register::<FetchAll>(), register::<WriteCheckpoint>()];
 
 /// Returns the total size of the referenced pins, in which files with equal content count once.
-fn referenced_bytes(volume: &Volume) -> Result<u64, Error> {
+fn referenced_bytes(volume: &Volume) -> Result<u64> {
     let (mut after, mut bytes) = (None, 0);
     loop {
         let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
@@ -38,12 +37,7 @@ impl FetchFailures {
     const MAX_EXAMPLES: usize = 10;
 
     /// Adds those of `roots` that the local store still lacks.
-    fn add(
-        &mut self,
-        volume: &Volume,
-        roots: &[Cid],
-        error: ReplicationError,
-    ) -> Result<(), Error> {
+    fn add(&mut self, volume: &Volume, roots: &[Cid], error: ReplicationError) -> Result<()> {
         self.first_error.get_or_insert(error);
         for root in roots {
             if volume.namespace.content(root).map_err(failed)?.is_some_and(|pin| !pin.is_here()) {
@@ -56,7 +50,7 @@ impl FetchFailures {
         Ok(())
     }
 
-    fn into_result(self, volume: &Volume) -> Result<(), Error> {
+    fn into_result(self, volume: &Volume) -> Result<()> {
         let Some(error) = self.first_error else { return Ok(()) };
         let mut paths: Vec<_> =
             volume.paths.paths(self.examples).map_err(failed)?.into_values().collect();
@@ -70,7 +64,7 @@ impl FetchFailures {
 }
 
 impl Operation for FetchAll {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Fetched, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Fetched> {
         if volume.registry.is_local_cache() {
             let text = "the local store is a cache and does not keep every file; make it a \
                  replica (`cairn mount --local-role replica`) to fetch them all";
@@ -105,7 +99,7 @@ impl Operation for FetchAll {
 }
 
 impl Operation for WriteCheckpoint {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<CheckpointStatus, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<CheckpointStatus> {
         // An offline command closes the volume right away, so it cannot wait for the interval.
         let immediate = self.now || self.base || !volume.is_served();
         volume.vfs.commit_all().map_err(failed)?;
@@ -123,7 +117,7 @@ impl Operation for WriteCheckpoint {
             waited.ok_or_else(|| {
                 let text =
                     "timed out waiting for the scheduled checkpoint; see the log, or use --now";
-                Error::new(ErrorCode::Failed, text)
+                failed(text)
             })?
         };
         Ok(status)

@@ -3,18 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::merge::Evidence;
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::conflict::{
     Checkout, CheckoutConflict, CompareConflict, Comparison, Difference, DifferingPath,
     DiscardConflict, KeptSide, Resolution,
 };
 use crate::replication::{Conflict, Survey, load_head};
+use crate::types::error::{Result, busy, failed, not_found};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
 use crate::volume::VolumeMode;
 use crate::volume::conflicts::{copy_checkpoint, find};
@@ -35,29 +34,29 @@ pub(crate) const OPERATIONS: &[Registered] =
     &[register::<CompareConflict>(), register::<CheckoutConflict>(), register::<DiscardConflict>()];
 
 impl Operation for CompareConflict {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Comparison, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Comparison> {
         compare(volume, &self)
     }
 }
 
 impl Operation for CheckoutConflict {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout> {
         let conflict = find(&volume.checkpointer.conflicts(), self.id.as_ref())?;
         Ok(Checkout { volume: checkout(volume, &conflict)?, id: conflict.id })
     }
 }
 
 impl Operation for DiscardConflict {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Resolution, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Resolution> {
         keep_mine(volume, self.id.as_ref())
     }
 }
 
 /// Resolves a conflict by discarding the other side.
-pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution, Error> {
+pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
     let conflict = find(&volume.checkpointer.conflicts(), id)?;
     if let Some(refusal) = volume.registry.write_refusal() {
-        return Err(Error::new(ErrorCode::Busy, format!("cannot resolve: {refusal}")));
+        return Err(busy(format!("cannot resolve: {refusal}")));
     }
     remove_checkout(&volume.dir, &conflict.id)?;
     volume.checkpointer.discard(&conflict).map_err(failed)?;
@@ -70,7 +69,7 @@ pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resoluti
 ///
 /// # Errors
 /// `Busy` if the volume is mounted, or is owned elsewhere.
-pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution, Error> {
+pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution> {
     let mode = VolumeMode::default();
     let volume = Volume::start(dir, &mode, &StartOptions::new(Intent::Own))?;
     let conflict = find(&volume.checkpointer.conflicts(), id);
@@ -85,16 +84,15 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution,
     Ok(Resolution { id, kept: KeptSide::Theirs })
 }
 
-fn remove_checkout(volume: &Path, id: &str) -> Result<(), Error> {
+fn remove_checkout(volume: &Path, id: &str) -> Result<()> {
     let dir = volume.join(BROWSE).join(id);
     if Lock::is_held(&dir) {
-        let text = format!("the other side of conflict {id} is mounted; unmount it first");
-        return Err(Error::new(ErrorCode::Busy, text));
+        return Err(busy(format!("the other side of conflict {id} is mounted; unmount it first")));
     }
     if dir.exists() { fs::remove_dir_all(&dir).map_err(failed) } else { Ok(()) }
 }
 
-fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Error> {
+fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     remove_checkout(&volume.dir, &conflict.id)?;
     let dir = volume.dir.join(BROWSE).join(&conflict.id);
     prepare_folder(&dir)?;
@@ -126,7 +124,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Error> {
 }
 
 /// Lists the differences between this side and the other side of a conflict.
-pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison, Error> {
+pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison> {
     let conflict = find(&volume.checkpointer.conflicts(), request.id.as_ref())?;
     volume.vfs.commit_all().map_err(failed)?;
     let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;
@@ -144,7 +142,7 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     let [mine, theirs] = start;
     let (mine, theirs) = (mine.map_err(failed)?, theirs.map_err(failed)?);
     if mine.is_none() && theirs.is_none() {
-        return Err(Error::new(ErrorCode::NotFound, format!("neither side has {display_path}")));
+        return Err(not_found(format!("neither side has {display_path}")));
     }
     let path: Vec<u8> = names.iter().flat_map(|name| [b"/", name.as_bytes()].concat()).collect();
     walk.run(path, mine, theirs).map_err(failed)?;

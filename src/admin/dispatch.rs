@@ -7,8 +7,8 @@ use super::{
     backend, backup, cache, checkpoint, conflict, files, fsck, gc, pin, policy, quota,
     restore_points, schedule, settings, snapshot, sql, status, trash,
 };
-use crate::protocol::failure::Failure;
 use crate::protocol::request::Message;
+use crate::types::error::Result;
 
 /// The table of each group of operations.
 const GROUPS: &[&[Registered]] = &[
@@ -72,7 +72,7 @@ pub(crate) fn writes(message: &Message) -> bool {
 }
 
 /// Runs a request with the permissions of the volume's owner.
-pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value, Failure> {
+pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value> {
     let found = operations().find(|operation| operation.name == message.name());
     // A request sees the pins and replicas of the files that were closed before it.
     context.volume.vfs.write.sealer.seal_closed_files();

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::content::{Profile, import_file};
 use crate::metadata::checkpoint::{Manifest, load_checkpoint};
 use crate::metadata::{ContentRecord, MetadataError, check_event_file};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{Cid, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
@@ -76,27 +75,23 @@ impl Report {
 }
 
 impl Operation for Fsck {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<FsckReport, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<FsckReport> {
         fsck(volume, &self, progress)
     }
 }
 
 /// Checks the metadata, blocks, pins, checkpoints and event files.
-pub(super) fn fsck(
-    volume: &Volume,
-    request: &Fsck,
-    progress: Progress<'_>,
-) -> Result<FsckReport, Error> {
+pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> Result<FsckReport> {
     let Fsck { repair, deep } = *request;
     if repair && volume.is_served() {
         let text =
             "a repair cannot run on a mounted volume; unmount the volume first (`cairn umount`)";
-        return Err(Error::new(ErrorCode::Busy, text));
+        return Err(busy(text));
     }
     if volume.follower.is_some() {
         let text = "a follower's folder holds no data of its own, and lacks indexes that a writer has\n\
                     hint: run the check on the writer; replace a damaged follower with a new folder";
-        return Err(Error::new(ErrorCode::Usage, text));
+        return Err(usage(text));
     }
     let mut report = Report::default();
     let _hold = volume.store.hold();
@@ -148,7 +143,7 @@ fn check_blocks(
     &Fsck { repair, deep }: &Fsck,
     report: &mut Report,
     progress: Progress<'_>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut bad = Vec::new();
     // An estimate: the store's files also hold headers and deleted blocks.
     let total = deep.then(|| volume.store.usage().ok()).flatten().map(|usage| usage.used_bytes);
@@ -192,7 +187,7 @@ fn check_contents(
     deep: bool,
     report: &mut Report,
     progress: Progress<'_>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let (mut after, mut done) = (None, 0);
     // Paths are looked up at the end, because each lookup scans the inodes.
     let mut damaged = Vec::new();
@@ -273,7 +268,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
 }
 
 /// Checks that the newest local checkpoint matches its CIDs and can be loaded.
-fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Error> {
+fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<()> {
     let dir = volume.dir.join("checkpoints");
     let paths = std::fs::read_dir(&dir).map_err(failed)?.map(|entry| entry.map(|one| one.path()));
     let mut manifests: Vec<_> = paths.collect::<Result<_, _>>().map_err(failed)?;

@@ -3,14 +3,13 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
 use crate::replication::{CollectMode, Collected};
 use crate::store::{CollectReport, space_reserve};
 use crate::types::BackendId;
+use crate::types::error::{Result, busy, failed, usage};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 use crate::volume::workers::backend_gc::report_pass;
@@ -21,7 +20,7 @@ use crate::volume::workers::restore_points::RestorePointKeeper;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CollectGarbage>()];
 
 impl Operation for CollectGarbage {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<GcReport, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<GcReport> {
         gc(volume, &self, progress)
     }
 }
@@ -31,7 +30,7 @@ pub(crate) fn gc(
     volume: &Volume,
     request: &CollectGarbage,
     progress: Progress<'_>,
-) -> Result<GcReport, Error> {
+) -> Result<GcReport> {
     let run = request.run;
     if run && volume.vfs.is_read_only() {
         let text =
@@ -79,10 +78,9 @@ pub(crate) fn gc(
         match pass {
             Ok(pass) => locations.push(pass),
             Err(error) if ids.len() == 1 => return Err(error),
-            Err(error) => locations.push(GcPass::Failed {
-                backend: id.to_string(),
-                error: Failure::from(error).message,
-            }),
+            Err(error) => {
+                locations.push(GcPass::Failed { backend: id.to_string(), error: error.to_string() })
+            }
         }
     }
     Ok(GcReport {
@@ -113,14 +111,14 @@ fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
     if request.no_grace { 0 } else { volume.upkeep.read().replication.collect_grace_s }
 }
 
-fn collect_local(volume: &Volume, run: bool) -> Result<GcPass, Error> {
+fn collect_local(volume: &Volume, run: bool) -> Result<GcPass> {
     let collector = Collector::new(volume, volume.shutdown.clone());
     let (blocks, bytes) = collector.survey()?;
     let report = if run {
         collector.collect()?.ok_or_else(|| {
             let text =
                 "an import or export is blocking garbage collection; try again when it finishes";
-            Error::new(ErrorCode::Busy, text)
+            busy(text)
         })?
     } else {
         CollectReport::default()
@@ -145,7 +143,7 @@ fn collect_backend(
     id: &BackendId,
     request: &CollectGarbage,
     progress: &dyn Fn(&Collected),
-) -> Result<GcPass, Error> {
+) -> Result<GcPass> {
     let CollectGarbage { run, no_grace, .. } = *request;
     let grace = Duration::from_secs(grace_s(volume, request));
     let mode = if run { CollectMode::Delete(grace) } else { CollectMode::Look(grace) };

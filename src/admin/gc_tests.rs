@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use super::fsck::fsck;
 use crate::content::Profile;
 use crate::metadata::{CopyState, EventKind, NewNode};
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::EventFiles;
 use crate::store::IndexChange;
+use crate::types::error::Error;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::OpenOptions;
 use crate::volume::Volume;
@@ -358,7 +358,7 @@ fn fsck_restores_damaged_event_file_from_backend() {
     let world = World::new(&["a"], "min=1,target=2");
     let volume = world.open();
     let check =
-        |repair| fsck(&volume, &Fsck { repair, deep: false }, &mut |_| {}).map_err(Failure::from);
+        |repair| fsck(&volume, &Fsck { repair, deep: false }, &mut |_| {}).map_err(Error::from);
     volume.events.emit(EventKind::PolicySet, "volume", "target=2");
     volume.events.flush();
     assert!(volume.log.seal().unwrap());
@@ -370,7 +370,7 @@ fn fsck_restores_damaged_event_file_from_backend() {
     // No backend has the file yet, so the damage is reported and the remainder is kept.
     let failure = check(true).unwrap_err();
     for words in ["events: ", "cannot repair", "no reachable backend"] {
-        assert!(failure.message.contains(words), "{failure:?}");
+        assert!(failure.to_string().contains(words), "{failure:?}");
     }
     assert_eq!(std::fs::read(&path).unwrap().len(), whole.len() / 2);
     std::fs::write(&path, &whole).unwrap();
@@ -378,7 +378,7 @@ fn fsck_restores_damaged_event_file_from_backend() {
     let files = EventFiles::new(registry, volume.bridge.clone(), stop, volume.identity.id);
     files.bring(&volume.log);
     harm();
-    assert!(check(false).unwrap_err().message.contains("--repair"));
+    assert!(check(false).unwrap_err().to_string().contains("--repair"));
     assert_eq!(check(true).unwrap().repaired, 1);
     assert_eq!(std::fs::read(&path).unwrap(), whole);
     check(false).unwrap();

@@ -12,7 +12,6 @@ pub(crate) mod cache;
 pub(crate) mod checkpoint;
 pub(crate) mod conflict;
 pub(crate) mod dispatch;
-pub(crate) mod error;
 pub(crate) mod files;
 pub(crate) mod fsck;
 pub(crate) mod gc;

@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::error::Error;
 use super::sql::SqlRunner;
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::Progress;
 use crate::protocol::request::{Message, Request};
+use crate::types::error::Result;
 use crate::volume::Volume;
 
 /// The volume and the client of one request.
@@ -27,13 +26,13 @@ pub(crate) struct Context<'c> {
 /// A request that runs on an open volume.
 pub(crate) trait Operation: Request {
     /// Executes the request, which has passed [`Request::validate`].
-    fn run(self, context: Context<'_>) -> Result<Self::Response, Error>;
+    fn run(self, context: Context<'_>) -> Result<Self::Response>;
 }
 
 /// An operation in a group's `OPERATIONS` table.
 pub(crate) struct Registered {
     pub name: &'static str,
-    pub run: fn(&Message, Context<'_>) -> Result<Value, Failure>,
+    pub run: fn(&Message, Context<'_>) -> Result<Value>,
     /// See [`Request::is_read_only`]. True for an invalid request, which fails without a change.
     pub is_read_only: fn(&Message) -> bool,
 }
@@ -45,7 +44,7 @@ pub(crate) const fn register<O: Operation>() -> Registered {
     Registered { name: O::NAME, run: serve::<O>, is_read_only }
 }
 
-fn serve<O: Operation>(message: &Message, context: Context<'_>) -> Result<Value, Failure> {
+fn serve<O: Operation>(message: &Message, context: Context<'_>) -> Result<Value> {
     message.serve(|request: O| {
         request.run(context).inspect_err(|error| {
             tracing::debug!(operation = O::NAME, %error, source = ?error.source(), "operation failed");

@@ -1,12 +1,11 @@
 //! `cairn quota`: sets, shows and removes directory quotas.
 
-use super::error::{Error, failed, usage};
 use super::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::quota::{
     ListQuotas, Quota, Quotas, RemoveQuota, RemovedQuota, SetQuota, ShowQuotas,
 };
+use crate::types::error::{Result, failed, not_found, usage};
 use crate::types::printable_path;
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
@@ -26,7 +25,7 @@ fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
     Some(u64::try_from(percent).unwrap_or(u64::MAX))
 }
 
-fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota, Error> {
+fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota> {
     let QuotaUsage { ino, limits, bytes, inodes } = *usage;
     let path = volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default();
     Ok(Quota {
@@ -41,13 +40,13 @@ fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota, Error> {
     })
 }
 
-fn describe_all(volume: &Volume, path: String, found: &[QuotaUsage]) -> Result<Quotas, Error> {
+fn describe_all(volume: &Volume, path: String, found: &[QuotaUsage]) -> Result<Quotas> {
     let quotas = found.iter().map(|usage| describe(volume, usage)).collect::<Result<_, _>>()?;
     Ok(Quotas { path, quotas })
 }
 
 impl Operation for SetQuota {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quota, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quota> {
         let (ino, path) = resolve(volume, &self.path)?;
         let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
         let current = all.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
@@ -71,7 +70,7 @@ impl Operation for SetQuota {
 }
 
 impl Operation for ShowQuotas {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
         let found = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
         describe_all(volume, path, &found)
@@ -79,7 +78,7 @@ impl Operation for ShowQuotas {
 }
 
 impl Operation for ListQuotas {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
         let found = volume.namespace.quotas_below(ino).map_err(|e| vfs_failure(e.into(), &path))?;
         describe_all(volume, path, &found)
@@ -87,14 +86,13 @@ impl Operation for ListQuotas {
 }
 
 impl Operation for RemoveQuota {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedQuota, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedQuota> {
         let (ino, path) = resolve(volume, &self.path)?;
         volume.vfs.remove_quota(ino).map_err(|error| match error {
             VfsError::Metadata(MetadataError::NoAttribute) => {
-                let text = format!("{path} has no quota of its own; `cairn quota ls` lists them");
-                Error::new(ErrorCode::NotFound, text)
+                not_found(format!("{path} has no quota of its own; `cairn quota ls` lists them"))
             }
-            other => vfs_failure(other, &path).into(),
+            other => vfs_failure(other, &path),
         })?;
         record_event(volume, EventKind::QuotaRemoved, &path, "");
         Ok(RemovedQuota { path })

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::error::{Error, failed, usage};
 use super::operation::{Context, Operation, Registered, register};
 use super::policy::rules;
 use crate::config::{Config, ConfigError, Upkeep};
 use crate::metadata::EventKind;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::settings::{
     ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings, SetSettings, VolumeSettings,
 };
 use crate::protocol::request::{decode, encode};
+use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::volume::settings::protections::Protections;
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
@@ -20,13 +19,13 @@ pub(crate) const OPERATIONS: &[Registered] =
     &[register::<GetSettings>(), register::<SetSettings>(), register::<ConfirmSettings>()];
 
 impl Operation for GetSettings {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings> {
         current(volume)
     }
 }
 
 impl Operation for SetSettings {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<ChangedSettings, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<ChangedSettings> {
         let Self { values, policy } = self;
         if !policy.is_empty() {
             // Validate the policy before changing anything.
@@ -50,7 +49,7 @@ impl Operation for SetSettings {
 }
 
 impl Operation for ConfirmSettings {
-    fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<ConfirmedSettings, Error> {
+    fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<ConfirmedSettings> {
         if client == 0 {
             let text = "settings cannot be confirmed over HTTP\nhint: use `cairn config confirm`";
             return Err(Error::new(ErrorCode::Denied, text));
@@ -75,7 +74,7 @@ impl Operation for ConfirmSettings {
 }
 
 /// Returns the volume's policy and its replication and capacity settings.
-fn current(volume: &Volume) -> Result<VolumeSettings, Error> {
+fn current(volume: &Volume) -> Result<VolumeSettings> {
     let policy = volume.policy.read().clone();
     let upkeep = volume.upkeep.read().clone();
     // The response has the keys of the two sections.
@@ -88,7 +87,7 @@ fn current(volume: &Volume) -> Result<VolumeSettings, Error> {
 }
 
 /// Writes `values` to `cairn.toml`, applies the runtime settings and returns the changed keys.
-fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>, Error> {
+fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>> {
     // Hold the lock until the change is applied, so that concurrent changes leave the file and the
     // running values in agreement.
     let mut upkeep = volume.upkeep.write();

@@ -8,16 +8,15 @@ use rustix::io::Errno;
 
 use super::backup::transfer::create_atomically;
 use super::files::tree::each_file;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MetadataError, RestorePoint, SnapshotNote, TreeCounts};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
     RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
 };
+use crate::types::error::{Result, busy, damaged, failed, not_found, usage};
 use crate::types::input::time::rfc3339_rounded_up;
 use crate::types::{Ino, Name, Suggestion, counted, printable};
 use crate::vfs::VfsError;
@@ -72,7 +71,7 @@ fn find_point(volume: &Volume, text: &str) -> Option<RestorePoint> {
     snapshots.iter().all(|(name, ..)| name.as_bytes() != text.as_bytes()).then(|| point.clone())
 }
 
-fn refuse_read_only(volume: &Volume) -> Result<(), Error> {
+fn refuse_read_only(volume: &Volume) -> Result<()> {
     if volume.vfs.is_read_only() {
         return Err(usage("cannot change snapshots: the volume is mounted read-only"));
     }
@@ -80,13 +79,13 @@ fn refuse_read_only(volume: &Volume) -> Result<(), Error> {
 }
 
 /// Applies a change of the points to the references that they hold, durably.
-fn settle(volume: &Volume) -> Result<(), Error> {
+fn settle(volume: &Volume) -> Result<()> {
     RestorePointKeeper::new(volume).sweep()?;
     volume.namespace.engine().persist().map_err(failed)
 }
 
 impl Operation for HoldSnapshot {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshot, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshot> {
         let Some(point) = find_point(volume, &self.name) else {
             find(volume, &self.name)?;
             return Err(usage(format!(
@@ -102,15 +101,14 @@ impl Operation for HoldSnapshot {
     }
 }
 
-fn parse_name(text: &str) -> Result<Name, Error> {
+fn parse_name(text: &str) -> Result<Name> {
     let name = Name::new(text).ok().filter(|name| !name.as_bytes().starts_with(b"."));
     name.ok_or_else(|| {
-        let text = format!(
+        usage(format!(
             "`{}` is not a valid snapshot name: it must be a single name that has no `/` and \
              does not start with a dot",
             printable(text)
-        );
-        usage(text)
+        ))
     })
 }
 
@@ -129,7 +127,7 @@ fn progress_reporter<'c>(
 }
 
 impl Operation for CreateSnapshot {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Snapshot, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Snapshot> {
         let now = humantime::format_rfc3339_seconds(volume.clock.now().to_system()).to_string();
         let text = self.name.unwrap_or_else(|| now.replace(':', "-"));
         let name = parse_name(&text)?;
@@ -138,18 +136,15 @@ impl Operation for CreateSnapshot {
             volume.vfs.create_snapshot(&name, root_ino, &mut progress_reporter(volume, progress));
         let note = created.map_err(|error| match error {
             VfsError::Metadata(MetadataError::Exists) => {
-                let text = format!("snapshot `{text}` already exists; choose another name");
-                usage(text)
+                usage(format!("snapshot `{text}` already exists; choose another name"))
             }
             VfsError::Posix(Errno::ROFS) if root_ino.is_frozen() => {
                 usage(format!("{display_path} is already part of a snapshot"))
             }
             VfsError::Metadata(MetadataError::NotADirectory(_)) => {
-                let text =
-                    format!("{display_path} is not a directory; specify its parent directory");
-                usage(text)
+                usage(format!("{display_path} is not a directory; specify its parent directory"))
             }
-            error => vfs_failure(error, &display_path).into(),
+            error => vfs_failure(error, &display_path),
         })?;
         record_event(volume, EventKind::SnapshotCreated, &text, &note.path);
         Ok(describe(&name, &note))
@@ -157,7 +152,7 @@ impl Operation for CreateSnapshot {
 }
 
 impl Operation for ListSnapshots {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshots, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshots> {
         let all = volume.namespace.snapshots().map_err(failed)?;
         let mut snapshots: Vec<_> =
             all.iter().map(|(name, _, note)| describe(name, note)).collect();
@@ -170,17 +165,16 @@ impl Operation for ListSnapshots {
     }
 }
 
-fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote), Error> {
+fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote)> {
     let name = parse_name(text)?;
     let all = volume.namespace.snapshots().map_err(failed)?;
     all.into_iter().find(|(known, ..)| *known == name).ok_or_else(|| {
-        let text = format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them");
-        Error::new(ErrorCode::NotFound, text)
+        not_found(format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them"))
     })
 }
 
 impl Operation for ShowSnapshot {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<SnapshotDetails, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<SnapshotDetails> {
         let mut exclusive_bytes = 0;
         if let Some(point) = find_point(volume, &self.name) {
             let counted =
@@ -209,7 +203,7 @@ impl Operation for ShowSnapshot {
 }
 
 impl Operation for RemoveSnapshot {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedSnapshot, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedSnapshot> {
         let text = self.name.as_str();
         if let Some(point) = find_point(volume, text) {
             refuse_read_only(volume)?;
@@ -226,10 +220,9 @@ impl Operation for RemoveSnapshot {
         let (name, ..) = find(volume, text)?;
         volume.vfs.remove_snapshot(&name).map_err(|error| match error {
             VfsError::Posix(Errno::BUSY) => {
-                let text = format!("snapshot `{text}` has an open file; close it and try again");
-                Error::new(ErrorCode::Busy, text)
+                busy(format!("snapshot `{text}` has an open file; close it and try again"))
             }
-            error => vfs_failure(error, text).into(),
+            error => vfs_failure(error, text),
         })?;
         record_event(volume, EventKind::SnapshotRemoved, text, "");
         Ok(RemovedSnapshot { removed: self.name })
@@ -237,18 +230,17 @@ impl Operation for RemoveSnapshot {
 }
 
 impl Operation for RestoreSnapshot {
-    fn run(self, context: Context<'_>) -> Result<RestoredTree, Error> {
+    fn run(self, context: Context<'_>) -> Result<RestoredTree> {
         if find_point(context.volume, &self.name).is_some() {
             let Self { name, path, to } = self;
             let done =
                 RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
             if let Some(first) = done.lost.first() {
-                let text = format!(
+                return Err(damaged(format!(
                     "{} was restored without {} whose content is no longer stored, such as {first}",
                     done.path,
                     counted(done.lost_files, "file", "files")
-                );
-                return Err(Error::new(ErrorCode::Damaged, text));
+                )));
             }
             let RestoredPath { path, files, directories, bytes, .. } = done;
             return Ok(RestoredTree { path, files, directories, bytes });
@@ -270,7 +262,7 @@ impl Operation for RestoreSnapshot {
                     destination,
                     &mut progress_reporter(volume, progress),
                 );
-                copied.map_err(|error| vfs_failure(error, "restore").into())
+                copied.map_err(|error| vfs_failure(error, "restore"))
             })?;
         let TreeCounts { files, directories, bytes } = counts;
         Ok(RestoredTree { path, files, directories, bytes })

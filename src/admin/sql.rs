@@ -7,12 +7,11 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
-use super::error::Error;
 use super::operation::{Context, Operation, Registered, register};
 use crate::metadata::checkpoint::{IsOver, SqlError, answer};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::files::Found;
 use crate::protocol::operations::status::sql::RunQuery;
+use crate::types::error::{Error, ErrorCode, Result, busy};
 use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<RunQuery>()];
@@ -27,7 +26,7 @@ fn has_exited(pid: i32) -> bool {
 }
 
 impl Operation for RunQuery {
-    fn run(self, Context { volume, sql, client, .. }: Context<'_>) -> Result<Found, Error> {
+    fn run(self, Context { volume, sql, client, .. }: Context<'_>) -> Result<Found> {
         sql.query(volume, &self, client)
     }
 }
@@ -38,7 +37,7 @@ pub(crate) struct SqlRunner(Mutex<()>);
 
 impl SqlRunner {
     /// Runs a query. It is aborted after its timeout or when the process `client_pid` exits.
-    fn query(&self, volume: &Volume, request: &RunQuery, client_pid: i32) -> Result<Found, Error> {
+    fn query(&self, volume: &Volume, request: &RunQuery, client_pid: i32) -> Result<Found> {
         let deadline = Instant::now() + Duration::from_secs(request.seconds.into());
         let is_over: IsOver =
             Arc::new(move || Instant::now() >= deadline || has_exited(client_pid));
@@ -47,10 +46,7 @@ impl SqlRunner {
                 break guard;
             }
             if is_over() {
-                return Err(Error::new(
-                    ErrorCode::Busy,
-                    "another query is running; try again in a minute",
-                ));
+                return Err(busy("another query is running; try again in a minute"));
             }
         };
         let found = answer(&volume.namespace, &request.sql, request.limit as usize, &is_over)

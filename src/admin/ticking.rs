@@ -3,8 +3,8 @@
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use super::error::{Error, failed};
 use crate::runtime::side_by_side;
+use crate::types::error::{Result, failed};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn with_ticks<T: Send>(
     work: impl FnOnce() -> T + Send,
     mut tick: impl FnMut(),
-) -> Result<T, Error> {
+) -> Result<T> {
     let (running, ended) = channel::<()>();
     let ticks = || {
         while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {

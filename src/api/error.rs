@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::protocol::failure::{ErrorCode, Failure, PathError};
+use crate::types::error::{Error, ErrorCode, Failure, PathError};
 
 /// Value of the `Retry-After` header, in seconds.
 const RETRY_AFTER_S: u64 = 5;
@@ -135,21 +135,27 @@ pub(crate) fn usage(detail: impl std::fmt::Display) -> Problem {
 }
 
 /// Returns the problem for a failure that has no more specific [`ErrorCode`].
-fn general_failure(failure: Failure) -> Problem {
-    match PathError::of(&failure) {
-        None => Problem::new(ProblemCode::Failed, failure.message),
+fn general_failure(failure: Error) -> Problem {
+    match failure.condition {
+        None => Problem::new(ProblemCode::Failed, failure),
         Some(PathError::NotADirectory | PathError::IsADirectory | PathError::NameTooLong) => {
-            usage(failure.message).hint("check the path; GET /api/tree lists a directory")
+            usage(failure).hint("check the path; GET /api/tree lists a directory")
         }
-        Some(PathError::ReadOnly) => Problem::new(ProblemCode::Busy, failure.message)
+        Some(PathError::ReadOnly) => Problem::new(ProblemCode::Busy, failure)
             .hint("use a path outside .snapshots, on a volume that is mounted read-write"),
-        Some(PathError::QuotaExceeded) => Problem::new(ProblemCode::TooLarge, failure.message)
+        Some(PathError::QuotaExceeded) => Problem::new(ProblemCode::TooLarge, failure)
             .hint("delete files or raise the quota; GET /api/quotas lists the quotas"),
     }
 }
 
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
+        Error::from(failure).into()
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(failure: Error) -> Self {
         let code = match failure.code {
             ErrorCode::Failed => return general_failure(failure),
             ErrorCode::Usage => ProblemCode::Usage,
@@ -160,7 +166,7 @@ impl From<Failure> for Problem {
             ErrorCode::Changed => ProblemCode::Changed,
             ErrorCode::Denied => ProblemCode::Forbidden,
         };
-        Self::new(code, failure.message)
+        Self::new(code, failure)
     }
 }
 

@@ -79,9 +79,9 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::protocol::failure::Failure;
     use crate::protocol::handler::ProgressReport;
     use crate::protocol::released::command::Command;
+    use crate::types::error::Failure;
 
     fn event(number: u64) -> Value {
         serde_json::json!({

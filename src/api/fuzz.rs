@@ -16,10 +16,10 @@ use tower::ServiceExt as _;
 
 use super::auth::Role;
 use super::{Auth, Files, Provider, Site, router, routes};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Handler, ProgressReport};
 use crate::protocol::released::command::Command;
 use crate::runtime::SystemClock;
+use crate::types::error::{Failure, not_found};
 
 /// A handler that responds to every command with `NotFound`.
 struct Empty;
@@ -31,7 +31,7 @@ impl Handler for Empty {
         _: i32,
         _: &mut dyn FnMut(ProgressReport),
     ) -> Result<Value, Failure> {
-        Err(Failure::new(ErrorCode::NotFound, "there is nothing"))
+        Err(not_found("there is nothing").into())
     }
 }
 

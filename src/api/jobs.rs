@@ -18,10 +18,10 @@ use utoipa::ToSchema;
 
 use super::auth::Caller;
 use super::error::{Problem, ProblemCode};
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Handler, ProgressReport};
 use crate::protocol::request::Message;
 use crate::types::cid::sha256;
+use crate::types::error::Result;
 use crate::types::{Timestamp, hex};
 
 /// Maximum number of retained jobs. The oldest finished job is evicted first.
@@ -87,7 +87,7 @@ pub(super) struct IdempotencyKey<'k> {
     pub fingerprint: Option<&'k str>,
 }
 
-type JobResult = Option<Result<Value, Failure>>;
+type JobResult = Option<Result<Value>>;
 
 struct JobEntry {
     shown: Job,
@@ -227,7 +227,7 @@ impl Jobs {
                     }
                     Err(failure) => {
                         (shown.state, shown.problem) =
-                            (JobState::Failed, Some(failure.message.clone()));
+                            (JobState::Failed, Some(failure.to_string()));
                     }
                 }
             });
@@ -283,6 +283,7 @@ mod tests {
     use super::*;
     use crate::protocol::released::command::Command;
     use crate::protocol::request::IntoMessage;
+    use crate::types::error::Failure;
 
     /// A handler that counts its calls. `Fetch` blocks until `go_on` is triggered.
     #[derive(Default)]

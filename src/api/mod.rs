@@ -34,7 +34,6 @@ pub use self::jobs::{Job, JobProgress, JobState};
 pub use self::limits::{HISTORY_POINTS, SQL_ROWS, SQL_ROWS_MOST};
 pub use self::provider::{Files, Provider, Site};
 pub use self::router::router;
-pub use crate::protocol::failure::{ErrorCode, Failure};
 pub use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload, Written};
 pub use crate::protocol::operations::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
@@ -45,3 +44,4 @@ pub use crate::protocol::released::pin_requests::RequestCommand;
 pub use crate::protocol::released::pins::{PinCommand, QueueCommand};
 pub use crate::protocol::released::snapshots::SnapshotCommand;
 pub use crate::protocol::socket::{connect, connect_stream, serve};
+pub use crate::types::error::{ErrorCode, Failure};

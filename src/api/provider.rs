@@ -19,10 +19,10 @@ use super::event_watch::EventWatch;
 use super::jobs::{Changed, IdempotencyKey, Job, Jobs};
 use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request, decode};
+use crate::types::error::Result;
 
 /// Maximum number of concurrent commands. Further commands wait.
 const MAX_COMMANDS: usize = 16;
@@ -148,7 +148,7 @@ impl Provider {
     /// # Errors
     /// Returns the command's failure, or `timeout` if it takes too long.
     pub async fn value(&self, command: Command) -> Result<Value, Problem> {
-        self.run(move |handler| handler.handle(command, 0, &mut |_| {})).await
+        self.run(move |handler| Ok(handler.handle(command, 0, &mut |_| {})?)).await
     }
 
     /// Runs a request with the permissions of the volume's owner.
@@ -172,7 +172,7 @@ impl Provider {
 
     async fn run(
         &self,
-        request: impl FnOnce(&dyn Handler) -> Result<Value, Failure> + Send + 'static,
+        request: impl FnOnce(&dyn Handler) -> Result<Value> + Send + 'static,
     ) -> Result<Value, Problem> {
         let handler = Arc::clone(&self.handler);
         let permits = Arc::clone(&self.commands);

@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 use super::auth::Access;
 use super::error::{Problem, ProblemCode, usage};
 use super::provider::Provider;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::operations::info::Info;
 use crate::protocol::request::decode;
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::{Name, printable};
 
 /// Number of body chunks buffered ahead of the writer.
@@ -24,19 +24,19 @@ const BUFFERED_CHUNKS: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns the error for a truncated body.
-fn cut() -> Failure {
-    Failure::new(ErrorCode::Usage, "the request body is incomplete; it was discarded")
+fn cut() -> Error {
+    Error::new(ErrorCode::Usage, "the request body is incomplete; it was discarded")
 }
 
 /// Writes all chunks to `upload` and finishes it. Fails if the body is truncated.
 pub(super) fn write_all(
     mut upload: Box<dyn Upload>,
     pieces: &mut mpsc::Receiver<Option<Bytes>>,
-) -> Result<Written, Failure> {
+) -> Result<Written> {
     loop {
         match pieces.blocking_recv() {
             Some(Some(data)) => upload.write(&data)?,
-            Some(None) => return upload.finish(),
+            Some(None) => return Ok(upload.finish()?),
             None => return Err(cut()),
         }
     }
@@ -47,7 +47,7 @@ pub(super) fn write_all(
 pub(super) async fn receive<T: Send + 'static, E>(
     provider: &Provider,
     mut pieces: impl Stream<Item = Result<Bytes, E>> + Unpin,
-    write: impl FnOnce(&mut mpsc::Receiver<Option<Bytes>>) -> Result<T, Failure> + Send + 'static,
+    write: impl FnOnce(&mut mpsc::Receiver<Option<Bytes>>) -> Result<T> + Send + 'static,
 ) -> Result<T, Problem> {
     let _permit = provider.transfers()?;
     let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(BUFFERED_CHUNKS);

@@ -54,6 +54,11 @@ impl BackendError {
         Self { kind, message: message.into(), source: None, retry_after_ms: None }
     }
 
+    /// Creates the error for a setting that cannot be used.
+    pub(crate) fn invalid(cause: impl ToString) -> Self {
+        Self::new(ErrorKind::Invalid, cause.to_string())
+    }
+
     /// Attaches the underlying error.
     #[must_use]
     pub fn caused_by(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {

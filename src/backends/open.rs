@@ -28,6 +28,7 @@ use super::settings::{CONTROL_CHARACTER, PlaceOptions, PlaceSettings, flag, is_n
 use super::spec::BackendSpec;
 use super::url_options::UrlOptions;
 use crate::runtime::{SecretSource, is_secret_name};
+use crate::types::error::{Result, usage};
 use crate::types::{BackendId, ByteSize, printable};
 
 /// A server that does not complete the requests of opening within this time is unreachable.
@@ -148,7 +149,8 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     if url.password().is_some() {
         return Err(invalid(client::secret_in_url_error(kind.auth_help)));
     }
-    let (id, options) = apply_settings(text, &url, kind, config.as_mut())?;
+    let (id, options) =
+        apply_settings(&url, kind, config.as_mut()).map_err(|error| invalid(error.into()))?;
     config.check().map_err(invalid)?;
     check_encoding(&UrlOptions::of(url.as_str()), kind)
         .map_err(|reason| invalid(reason.to_owned()))?;
@@ -173,94 +175,72 @@ fn check_encoding(options: &UrlOptions, kind: &BackendKind) -> Result<(), &'stat
 
 /// Applies the query parameters of `url` to `config`, and returns those common to all kinds.
 fn apply_settings(
-    text: &str,
     url: &Url,
     kind: &BackendKind,
     config: &mut dyn BackendConfig,
-) -> Result<(Option<BackendId>, PlaceOptions), InvalidBackendUrl> {
-    let invalid = |reason: String| InvalidBackendUrl::new(text, reason);
-    let (mut options, mut id) = (PlaceOptions::default(), None);
-    let mut policy = PlaceSettings::default();
+) -> Result<(Option<BackendId>, PlaceOptions)> {
+    let mut options = PlaceOptions::default();
+    let mut id = None;
     let mut seen: Vec<Cow<'_, str>> = Vec::new();
     for (key, value) in url.query_pairs() {
-        match key.as_ref() {
-            "id" => {
-                let parsed = value.parse::<BackendId>();
-                id = Some(parsed.map_err(|error| invalid(error.to_string()))?);
+        let size = || value.parse::<ByteSize>().map_err(|error| usage(error).after(&key));
+        match (&*key, &*value) {
+            ("id", _) => id = Some(value.parse::<BackendId>().map_err(usage)?),
+            ("domain", name) if is_name(name) => options.domain = Some(name.to_owned()),
+            ("domain", _) => {
+                return Err(usage("domain= must consist of letters, digits and -_.:/"));
             }
-            "domain" => {
-                if !is_name(&value) {
-                    let reason = "domain= must consist of letters, digits and -_.:/";
-                    return Err(invalid(reason.to_owned()));
+            ("capacity", _) => options.capacity = Some(size()?.0),
+            ("read_only", "true" | "") => options.read_only = true,
+            ("read_only", "false") => options.read_only = false,
+            ("read_only", _) => options.read_only = flag(&key, &value)?,
+            ("complete", _) => _ = flag(&key, &value)?,
+            ("scrub_budget", _) => _ = size()?,
+            ("as_is", _) => options.as_is = flag(&key, &value)?,
+            _ => match apply_setting(&key, &value, kind, config) {
+                Some(result) => result?,
+                None if is_secret_name(&key) && SecretSource::parse(&value).is_none() => {
+                    return Err(usage(client::secret_in_url_error(kind.auth_help)));
                 }
-                options.domain = Some(value.into_owned());
-            }
-            "capacity" => {
-                let size = value.parse::<ByteSize>();
-                options.capacity =
-                    Some(size.map_err(|error| invalid(format!("capacity: {error}")))?.0);
-            }
-            "read_only" => {
-                options.read_only = match value.as_ref() {
-                    "1" | "true" | "" => true,
-                    "0" | "false" => false,
-                    other => return Err(invalid(format!("read_only={other}: write 1 or 0"))),
-                };
-            }
-            "complete" => drop(flag("complete", &value).map_err(invalid)?),
-            "scrub_budget" => {
-                value
-                    .parse::<ByteSize>()
-                    .map_err(|error| invalid(format!("scrub_budget: {error}")))?;
-            }
-            "as_is" => options.as_is = flag("as_is", &value).map_err(invalid)?,
-            other => {
-                let applied = policy.set(other, &value).or_else(|| {
-                    kind.setting(other)?;
-                    if [Setting::PUBLIC.key, Setting::ENCRYPT.key, Setting::VERSIONED.key]
-                        .contains(&other)
-                    {
-                        Some(flag(other, &value).map(drop))
-                    } else if other == Setting::COMPRESS.key {
-                        let is_known = matches!(&*value, "zstd" | "none");
-                        Some(
-                            is_known
-                                .then_some(())
-                                .ok_or_else(|| format!("compress={value}: write zstd or none")),
-                        )
-                    } else {
-                        config.set(other, &value)
-                    }
-                });
-                let rejected = || {
-                    Err(if is_secret_name(other) && SecretSource::parse(&value).is_none() {
-                        client::secret_in_url_error(kind.auth_help)
-                    } else {
-                        kind.unknown_setting_error(other)
-                    })
-                };
-                applied.unwrap_or_else(rejected).map_err(invalid)?;
-            }
+                None => return Err(usage(kind.unknown_setting_error(&key))),
+            },
         }
         if seen.contains(&key) {
-            return Err(invalid(format!("`{key}` is set twice")));
+            return Err(usage(format!("`{key}` is set twice")));
         }
         seen.push(key);
     }
     if options.as_is {
         if kind.setting(Setting::AS_IS.key).is_none() {
-            return Err(invalid(format!(
+            return Err(usage(format!(
                 "as_is=1 reads the files of a directory or a bucket, so it needs one of {}",
                 table::schemes_with_setting(Setting::AS_IS.key)
             )));
         }
         if Removable::of(url.as_str()).is_some() {
             let reason = "as_is=1 stores no marker to recognise a disk by; remove removable=1";
-            return Err(invalid(reason.to_owned()));
+            return Err(usage(reason));
         }
         options.read_only = true;
     }
     Ok((id, options))
+}
+
+/// Checks a placement setting, or applies one that the kind declares. Returns `None` for any other.
+fn apply_setting(
+    key: &str,
+    value: &str,
+    kind: &BackendKind,
+    config: &mut dyn BackendConfig,
+) -> Option<Result<()>> {
+    PlaceSettings::default().set(key, value).or_else(|| {
+        Some(match kind.setting(key)?.key {
+            "public" | "encrypt" | "versioned" => flag(key, value).map(drop),
+            "compress" if matches!(value, "zstd" | "none") => Ok(()),
+            "compress" => Err(usage(format!("compress={value}: write zstd or none"))),
+            _ => config.set(key, value)?.map_err(usage),
+        })
+    })
 }
 
 /// Returns the backend kind of a URL, matching [`Backend::kind`] of the opened backend. An invalid
@@ -280,11 +260,13 @@ pub(crate) fn opens_by_listing_everything(url: &str) -> bool {
 /// # Errors
 /// `Invalid` if the backend is not Kubo; otherwise as [`open`].
 pub fn publisher(spec: &BackendSpec, name: &str) -> Result<Publisher, BackendError> {
-    let invalid = |text: String| BackendError::new(ErrorKind::Invalid, text);
-    let parsed = parse(&spec.url).map_err(|error| invalid(error.to_string()))?;
+    let parsed = parse(&spec.url).map_err(BackendError::invalid)?;
     match parsed.config.downcast_ref::<KuboConfig>() {
         Some(kubo) => Publisher::new(&kubo.address, name),
-        None => Err(invalid(format!("{} is not a Kubo node: write ipfs://HOST:5001", spec.id))),
+        None => Err(BackendError::invalid(format!(
+            "{} is not a Kubo node: write ipfs://HOST:5001",
+            spec.id
+        ))),
     }
 }
 
@@ -314,7 +296,7 @@ pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpe
     let locked = recorded
         .filter(|one| one.until() > SystemTime::now())
         .map(|one| spec.with(&one.settings()));
-    locked.transpose().map_err(|error| BackendError::new(ErrorKind::Invalid, error.to_string()))
+    locked.transpose().map_err(BackendError::invalid)
 }
 
 /// Opens a backend.
@@ -409,7 +391,7 @@ pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, Back
 }
 
 fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
-    parse(&spec.url).map_err(|error| BackendError::new(ErrorKind::Invalid, error.to_string()))
+    parse(&spec.url).map_err(BackendError::invalid)
 }
 
 fn open_parsed(

@@ -9,6 +9,7 @@ use url::Url;
 use super::backend::{Capabilities, Layout};
 use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 use crate::types::input::number::parse_amount;
 use crate::types::input::timetable::Timetable;
@@ -204,37 +205,42 @@ pub(super) fn is_name(value: &str) -> bool {
 }
 
 /// Parses a boolean setting, which must be `1` or `0`.
-pub(crate) fn flag(key: &str, value: &str) -> Result<bool, String> {
+pub(crate) fn flag(key: &str, value: &str) -> Result<bool> {
     match value {
         "0" | "1" => Ok(value == "1"),
-        _ => Err(format!("{key}={value}: write 1 or 0")),
+        _ => Err(usage(format!("{key}={value}: write 1 or 0"))),
     }
 }
 
-fn number<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) -> Result<T, String> {
+fn number<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) -> Result<T> {
     match value.parse() {
         Ok(number) if number != T::default() => Ok(number),
-        _ => Err(format!("{key}={value}: write a number above 0")),
+        _ => Err(usage(format!("{key}={value}: write a number above 0"))),
     }
 }
 
 impl PlaceSettings {
     /// Applies a URL parameter. Returns `None` if `key` is not one of these settings.
-    pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         let name = |to: &mut Option<String>| {
             if !is_name(value) || value.contains(['/', ':']) && key == "tier" {
-                return Err(format!("{key}= must consist of letters, digits and -_."));
+                return Err(usage(format!("{key}= must consist of letters, digits and -_.")));
             }
             *to = Some(value.to_owned());
             Ok(())
         };
         let money = |to: &mut Micros| {
-            *to = Micros(parse_amount(value).map_err(|error| format!("{key}: {error}"))?);
+            *to = Micros(parse_amount(value).map_err(|error| usage(format!("{key}: {error}")))?);
             Ok(())
         };
         let bytes = || {
-            let size = value.parse::<ByteSize>().map_err(|error| format!("{key}: {error}"))?.0;
-            if size == 0 { Err(format!("{key}=0 would block all requests")) } else { Ok(size) }
+            let size =
+                value.parse::<ByteSize>().map_err(|error| usage(format!("{key}: {error}")))?.0;
+            if size == 0 {
+                Err(usage(format!("{key}=0 would block all requests")))
+            } else {
+                Ok(size)
+            }
         };
         Some(match key {
             "collect" => flag(key, value).map(|yes| self.collect = yes),
@@ -243,7 +249,7 @@ impl PlaceSettings {
                     self.scrub = if value == "full" { Scrub::Full } else { Scrub::Audit };
                     Ok(())
                 }
-                _ => Err(format!("scrub={value}: write full or audit")),
+                _ => Err(usage(format!("scrub={value}: write full or audit"))),
             },
             "tier" => name(&mut self.tier),
             "host" => name(&mut self.host),
@@ -256,15 +262,17 @@ impl PlaceSettings {
             "stop" => bytes().map(|size| self.stop_bytes = Some(size)),
             "bandwidth" => (value.parse::<Timetable>())
                 .map(|timetable| self.bandwidth = timetable.now().upload)
-                .map_err(|error| format!("{key}: {error}")),
+                .map_err(|error| usage(format!("{key}: {error}"))),
             "priority" => number(key, value).map(|n| self.priority = n),
             "gather" => match parse_duration(value) {
                 Ok(time) if time <= GATHER_MAX => {
                     self.gather = Some(time);
                     Ok(())
                 }
-                Ok(_) => Err(format!("gather={value}: write a time such as 500ms, at most 1h")),
-                Err(error) => Err(format!("gather: {error}")),
+                Ok(_) => {
+                    Err(usage(format!("gather={value}: write a time such as 500ms, at most 1h")))
+                }
+                Err(error) => Err(usage(format!("gather: {error}"))),
             },
             "requests" => number(key, value).map(|n| self.requests = Some(n)),
             "parallel" => match number::<usize>(key, value) {
@@ -272,7 +280,7 @@ impl PlaceSettings {
                     self.parallel = Some(n.max(2));
                     Ok(())
                 }
-                Ok(_) => Err(format!("parallel={value}: write a number from 2 to 64")),
+                Ok(_) => Err(usage(format!("parallel={value}: write a number from 2 to 64"))),
                 Err(error) => Err(error),
             },
             _ => return None,
@@ -339,7 +347,7 @@ mod tests {
             ("scrub", "x"),
         ] {
             let error = PlaceSettings::default().set(key, value).unwrap().unwrap_err();
-            assert!(error.starts_with(key), "{error}");
+            assert!(error.to_string().starts_with(key), "{error}");
         }
         assert!(PlaceSettings::default().set("colour", "red").is_none());
     }

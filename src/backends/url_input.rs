@@ -10,6 +10,7 @@ use url::Url;
 
 use super::open::{InvalidBackendUrl, Parsed, parse};
 use super::settings::CONTROL_CHARACTER;
+use crate::types::error::{Result, usage};
 use crate::types::input::path::parse_path;
 use crate::types::input::word::{keyword, parse_bool};
 
@@ -51,13 +52,13 @@ pub(super) fn parse_input(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     })
 }
 
-fn as_url(typed: &str) -> Result<String, String> {
+fn as_url(typed: &str) -> Result<String> {
     let text = typed.trim();
     if text.is_empty() {
-        return Err("it is empty: write /path or file:///path".into());
+        return Err(usage("it is empty: write /path or file:///path"));
     }
     if text.contains(|c: char| c.is_ascii_control()) {
-        return Err(CONTROL_CHARACTER.into());
+        return Err(usage(CONTROL_CHARACTER));
     }
     let (address, query) = match text.split_once('?') {
         Some((address, query)) if looks_like_settings(query) => (address, Some(query)),
@@ -76,8 +77,8 @@ fn as_url(typed: &str) -> Result<String, String> {
         }
         None => ("file", parse_path(address)?, query),
     };
-    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
-    let mut url = Url::from_file_path(path).map_err(|()| "it is not a valid path".to_owned())?;
+    let path = std::path::absolute(path).map_err(usage)?;
+    let mut url = Url::from_file_path(path).map_err(|()| usage("it is not a valid path"))?;
     url.set_query(query);
     Ok(format!("{scheme}{}", &url.as_str()["file".len()..]))
 }
@@ -118,7 +119,7 @@ pub(super) fn setting(key: &str, value: &str) -> (String, String) {
 ///
 /// With `has_domain`, one missing level is allowed outside the usual mount directories: trials and
 /// tests simulate disks as `DIR/disk-b/cairn?domain=b`.
-pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<(), String> {
+pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<()> {
     let is_missing = |dir: &&Path| dir.metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
     let (Some(parent), Some(topmost)) = (missing.first(), missing.last()) else { return Ok(()) };
@@ -127,11 +128,11 @@ pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<(),
     if has_domain && missing.len() == 1 && !may_be_disk {
         return Ok(());
     }
-    Err(format!(
+    Err(usage(format!(
         "the directory {} does not exist; mount the disk if it is not mounted, or create {} first",
         topmost.display(),
         parent.display()
-    ))
+    )))
 }
 
 #[cfg(test)]
@@ -199,7 +200,7 @@ mod tests {
         let check = |path: &str, domain| refuse_missing_parent(&dir.path().join(path), domain);
         check("cairn", false).unwrap();
         check("disk/cairn", true).unwrap();
-        assert!(check("disk/cairn", false).unwrap_err().contains("mount the disk"));
+        assert!(check("disk/cairn", false).unwrap_err().to_string().contains("mount the disk"));
         assert!(check("not/mounted/cairn", true).is_err());
         assert!(check("/media/no-such-disk/cairn", true).is_err());
     }

@@ -8,8 +8,8 @@ use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
 use super::table::Table;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::maintenance::{DropFromCache, ListKept, WarmCache};
+use crate::types::error::Result;
 use crate::types::{ByteSize, counted, grouped};
 
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(super) enum CacheVerb {
     },
 }
 
-pub(super) fn cache(verb: CacheVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn cache(verb: CacheVerb, output: &Output) -> Result<()> {
     match verb {
         CacheVerb::Warm(of) => warm(of, false, output),
         CacheVerb::Keep(of) => warm(of, true, output),
@@ -49,7 +49,7 @@ pub(super) fn cache(verb: CacheVerb, output: &Output) -> Result<(), Failure> {
     }
 }
 
-fn warm(of: CachePath, keep: bool, output: &Output) -> Result<(), Failure> {
+fn warm(of: CachePath, keep: bool, output: &Output) -> Result<()> {
     let (target, path) = Target::of_path_in(&of.path, of.volume)?;
     let cached = target.call(&WarmCache { path, keep }, output)?;
     let state = if keep { "is kept on this disk" } else { "is on this disk" };
@@ -59,7 +59,7 @@ fn warm(of: CachePath, keep: bool, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-fn evict(of: CachePath, output: &Output) -> Result<(), Failure> {
+fn evict(of: CachePath, output: &Output) -> Result<()> {
     let (target, path) = Target::of_path_in(&of.path, of.volume)?;
     let dropped = target.call(&DropFromCache { path }, output)?;
     let text = format!("Evicted {} of {}.", ByteSize(dropped.evicted_bytes), dropped.path);
@@ -74,7 +74,7 @@ fn evict(of: CachePath, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-fn list(target: MountOrVolume, output: &Output) -> Result<(), Failure> {
+fn list(target: MountOrVolume, output: &Output) -> Result<()> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let found = target.call(&ListKept {}, output)?;
     if found.kept.is_empty() {

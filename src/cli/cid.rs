@@ -13,9 +13,9 @@ use crate::content::{
     DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
     symlink,
 };
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::files::GetCid;
+use crate::types::error::{Error, Result, failed, not_found, usage};
 use crate::types::printable;
 
 /// One element of the JSON output.
@@ -31,11 +31,11 @@ pub(super) fn cid(
     no_hidden: bool,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let requested: Option<Profile> = profile
         .map(|name| name.trim().to_ascii_lowercase().parse())
         .transpose()
-        .map_err(|e: UnknownProfile| Failure::new(ErrorCode::Usage, e.to_string()))?;
+        .map_err(|e: UnknownProfile| usage(e.to_string()))?;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for path in paths {
         // The volume's CID uses the volume's profile and includes hidden files.
@@ -48,7 +48,7 @@ pub(super) fn cid(
                 }
                 (target, inner) => {
                     let text = "--profile and --no-hidden read the files; mount the volume first";
-                    let root = target.mountpoint().ok_or(Failure::new(ErrorCode::Usage, text))?;
+                    let root = target.mountpoint().ok_or(usage(text))?;
                     (None, root.join(std::ffi::OsStr::from_bytes(&inner)))
                 }
             },
@@ -58,11 +58,10 @@ pub(super) fn cid(
             Some(cid) => cid,
             None => cid_on_disk(&on_disk, &profile, no_hidden, &mut Hashed::new(&on_disk, output))?
                 .ok_or_else(|| {
-                    let text = format!(
+                    usage(format!(
                         "{} is a device, pipe or socket, which UnixFS cannot represent",
                         path.display()
-                    );
-                    Failure::new(ErrorCode::Usage, text)
+                    ))
                 })?
                 .cid
                 .to_string(),
@@ -78,7 +77,7 @@ pub(super) fn cid(
 ///
 /// Prefers the extended attribute, which is available to anyone who can read the file. Falls back
 /// to the daemon for symlinks, on which the kernel does not support `user.` attributes.
-fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
+fn cid_in_mount(path: &Path) -> Result<Option<String>> {
     let Some((target, inner)) = Target::try_of_path(path)? else { return Ok(None) };
     let mut value = [0; 256];
     match rustix::fs::lgetxattr(path, "user.cairn.cid", &mut value[..]) {
@@ -86,10 +85,9 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
         Err(Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP) => {
             Ok(Some(target.call(&GetCid { path: inner }, &Output::new(true))?.cid))
         }
-        Err(Errno::NOENT) => Err(Failure::new(
-            ErrorCode::NotFound,
-            format!("{}: no such file or directory", path.display()),
-        )),
+        Err(Errno::NOENT) => {
+            Err(not_found(format!("{}: no such file or directory", path.display())))
+        }
         Err(error) => Err(failure(path, error)),
     }
 }
@@ -121,15 +119,13 @@ struct Frame {
     built: Vec<DirectoryEntry>,
 }
 
-fn failure(path: &Path, error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Failed, format!("{}: {error}", path.display()))
+fn failure(path: &Path, error: impl std::fmt::Display) -> Error {
+    failed(format!("{}: {error}", path.display()))
 }
 
-fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option<Link>, Failure> {
+fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option<Link>> {
     let meta = std::fs::symlink_metadata(path).map_err(|e| match e.kind() {
-        std::io::ErrorKind::NotFound => {
-            Failure::new(ErrorCode::NotFound, format!("{}: {e}", path.display()))
-        }
+        std::io::ErrorKind::NotFound => not_found(format!("{}: {e}", path.display())),
         _ => failure(path, e),
     })?;
     if meta.is_symlink() {
@@ -147,7 +143,7 @@ fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option
     link.map(Some).map_err(|e| failure(path, e))
 }
 
-fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame, Failure> {
+fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
     let mut rest = Vec::new();
     for entry in std::fs::read_dir(path).map_err(|e| failure(path, e))? {
         let entry = entry.map_err(|e| failure(path, e))?;
@@ -164,7 +160,7 @@ fn cid_on_disk(
     profile: &Profile,
     no_hidden: bool,
     hashed: &mut Hashed,
-) -> Result<Option<Link>, Failure> {
+) -> Result<Option<Link>> {
     let directory = |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     if !directory(path) {
         return leaf_of(path, profile, hashed);

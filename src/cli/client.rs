@@ -17,11 +17,11 @@ use serde_json::Value;
 use super::args::path::expand_home;
 use super::output::{Output, print_repeats};
 use crate::daemon::offline;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
 use crate::protocol::socket::send;
 use crate::runtime::Worker;
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{Suggestion, printable};
 use crate::volume::identity::{Identity, Lock, default_volume};
 use crate::volume::mountpoint::memory::remembered;
@@ -58,7 +58,7 @@ pub(super) fn mounts() -> Vec<MountEntry> {
 }
 
 /// Returns the error for a path in a mount whose volume directory belongs to another user.
-fn not_permitted(path: &Path) -> Option<Failure> {
+fn not_permitted(path: &Path) -> Option<Error> {
     let absolute = std::path::absolute(path).ok()?;
     let is_denied = |dir: &Path| {
         dir.read_dir().is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied)
@@ -66,18 +66,17 @@ fn not_permitted(path: &Path) -> Option<Failure> {
     let holder =
         fuse_mounts().into_iter().rfind(|mount| absolute.starts_with(&mount.mountpoint))?;
     is_denied(&holder.volume).then(|| {
-        let text = format!(
+        not_found(format!(
             "no permission to use {}, the volume directory of {}\nhint: run this as the user who \
              mounted it",
             printable(&holder.volume.to_string_lossy()),
             printable(&path.to_string_lossy())
-        );
-        Failure::new(ErrorCode::NotFound, text)
+        ))
     })
 }
 
 /// Returns the error for a mountpoint whose volume is not mounted.
-fn not_mounted(path: &Path) -> Option<Failure> {
+fn not_mounted(path: &Path) -> Option<Error> {
     let volume = remembered(path).filter(|volume| Identity::exists(volume))?;
     let moving =
         Transition::Adopting.refuse(&volume).and_then(|()| Transition::Left.refuse(&volume));
@@ -87,14 +86,14 @@ fn not_mounted(path: &Path) -> Option<Failure> {
         Err(refusal) => format!(": {refusal}"),
     };
     let text = format!("{} is not in a cairn mount{reason}", printable(&path.to_string_lossy()));
-    Some(Failure::new(ErrorCode::NotFound, text))
+    Some(not_found(text))
 }
 
 /// Maximum number of mounts that an error lists.
 const LISTED_MOUNTS: usize = 10;
 
 /// Adds the mounted volumes, and how to name one, to the error for a volume that was not found.
-pub(super) fn volume_not_found(problem: &str) -> Failure {
+pub(super) fn volume_not_found(problem: &str) -> Error {
     let mounts = mounts();
     let mut lines = vec![printable(problem)];
     if mounts.is_empty() {
@@ -113,7 +112,7 @@ pub(super) fn volume_not_found(problem: &str) -> Failure {
     if mounts.len() > LISTED_MOUNTS {
         lines.push(format!("  and {} more", mounts.len() - LISTED_MOUNTS));
     }
-    Failure::new(ErrorCode::NotFound, lines.join("\n"))
+    not_found(lines.join("\n"))
 }
 
 /// Returns whether two paths lead to the same directory.
@@ -136,7 +135,7 @@ pub(super) struct Target {
 impl Target {
     /// Returns the volume that contains `path`, and the path relative to the volume root. A volume
     /// directory stands for the root. Commands use [`Target::of_path_in`], which honours `--volume`.
-    pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>), Failure> {
+    pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>)> {
         let path = expand_home(path.to_owned()).map_err(usage)?;
         if let Some(found) = Self::try_of_path(&path)? {
             return Ok(found);
@@ -158,7 +157,7 @@ impl Target {
     /// With a volume, `path` starts at that volume's root, so the volume need not be mounted. A
     /// path that leads into a mount and names nothing from the root is still accepted, if the
     /// mount is of the same volume.
-    pub fn of_path_in(path: &Path, volume: Option<PathBuf>) -> Result<(Self, Vec<u8>), Failure> {
+    pub fn of_path_in(path: &Path, volume: Option<PathBuf>) -> Result<(Self, Vec<u8>)> {
         if volume.is_none() {
             return Self::of_path(path);
         }
@@ -178,7 +177,7 @@ impl Target {
 
     /// Returns the mounted volume that contains `path` and the path relative to its root, or `None`
     /// if `path` is not in a mount.
-    pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>, Failure> {
+    pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>> {
         let absolute = std::path::absolute(path).map_err(failed)?;
         // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
         let resolved = match (absolute.parent(), absolute.file_name()) {
@@ -200,7 +199,7 @@ impl Target {
     }
 
     /// Selects the volume that `--volume` names, or the implied one for `None`.
-    pub fn of_volume(volume: Option<PathBuf>) -> Result<Self, Failure> {
+    pub fn of_volume(volume: Option<PathBuf>) -> Result<Self> {
         let from_environment = || std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
         let Some(named) = volume.or_else(|| from_environment().map(PathBuf::from)) else {
             return Self::implied();
@@ -222,10 +221,7 @@ impl Target {
 
     /// Selects the volume that a positional argument or `--volume` names. If both are given, they
     /// must name the same one.
-    pub fn of_volume_or_path(
-        path: Option<PathBuf>,
-        volume: Option<PathBuf>,
-    ) -> Result<Self, Failure> {
+    pub fn of_volume_or_path(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<Self> {
         let Some(path) = path else { return Self::of_volume(volume) };
         let (holder, _) = Self::of_path(&path)?;
         match volume {
@@ -234,14 +230,14 @@ impl Target {
         }
     }
 
-    fn of_directory(dir: &Path) -> Result<Self, Failure> {
+    fn of_directory(dir: &Path) -> Result<Self> {
         let volume = std::path::absolute(dir).map_err(failed)?;
         match Identity::load(&volume) {
             Ok(_) => Ok(Self { volume }),
             Err(failure) if failure.code == ErrorCode::NotFound && !mounts().is_empty() => {
                 Err(volume_not_found(&failure.message))
             }
-            Err(failure) => Err(failure),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -251,7 +247,7 @@ impl Target {
     }
 
     /// Selects the volume of a command that names none.
-    fn implied() -> Result<Self, Failure> {
+    fn implied() -> Result<Self> {
         if let Some(mounted) = Self::of_working_directory() {
             return Ok(mounted);
         }
@@ -267,7 +263,7 @@ impl Target {
     }
 
     /// Fails unless `holder`, the volume that `path` names, is this volume.
-    fn agreeing_with(self, holder: &Self, path: &Path) -> Result<Self, Failure> {
+    fn agreeing_with(self, holder: &Self, path: &Path) -> Result<Self> {
         if is_same_directory(&self.volume, &holder.volume) {
             return Ok(self);
         }
@@ -296,7 +292,7 @@ impl Target {
     }
 
     /// Opens the volume in this process.
-    pub fn open(&self, intent: Intent) -> Result<Volume, Failure> {
+    pub fn open(&self, intent: Intent) -> Result<Volume> {
         if Lock::is_held(&self.volume) {
             // The lock holder has no socket. If it is starting, the lock error identifies it; if it
             // is exiting, the lock is released shortly.
@@ -306,7 +302,7 @@ impl Target {
     }
 
     /// Sends a request to the daemon, or executes it in this process if no daemon is running.
-    pub fn call<R: Request>(&self, request: &R, output: &Output) -> Result<R::Response, Failure> {
+    pub fn call<R: Request>(&self, request: &R, output: &Output) -> Result<R::Response> {
         self.call_as(intent_of(request), request, output)
     }
 
@@ -316,7 +312,7 @@ impl Target {
         intent: Intent,
         request: &R,
         output: &Output,
-    ) -> Result<R::Response, Failure> {
+    ) -> Result<R::Response> {
         output.set_volume(&self.volume);
         let message = Message::new(request)?;
         let mut bar = output.progress();
@@ -340,7 +336,7 @@ impl Target {
         &self,
         request: &R,
         item: &mut dyn FnMut(R::Item) -> bool,
-    ) -> Option<Result<R::Response, Failure>> {
+    ) -> Option<Result<R::Response>> {
         let message = match Message::new(request) {
             Ok(message) => message,
             Err(failure) => return Some(Err(failure)),
@@ -358,7 +354,7 @@ impl Target {
         &self,
         request: &R,
         item: &mut dyn FnMut(R::Item) -> bool,
-    ) -> Result<R::Response, Failure> {
+    ) -> Result<R::Response> {
         if let Some(response) = self.subscribe(request, item) {
             return response;
         }
@@ -382,9 +378,9 @@ fn intent_of(request: &impl Request) -> Intent {
 
 /// Returns a flag that is set on SIGINT or SIGTERM. After this call, those signals do not terminate
 /// the process.
-pub(super) fn termination_flag() -> Result<Arc<AtomicBool>, Failure> {
+pub(super) fn termination_flag() -> Result<Arc<AtomicBool>> {
     use tokio::signal::unix::{SignalKind, signal};
-    let failed = |error: std::io::Error| Failure::new(ErrorCode::Failed, error.to_string());
+    let failed = |error: std::io::Error| Error::new(ErrorCode::Failed, error.to_string());
     let terminated = Arc::<AtomicBool>::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;

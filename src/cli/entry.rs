@@ -34,7 +34,7 @@ pub fn main() -> ExitCode {
         }
     };
     if let Err(error) = crate::types::sha256::check_environment() {
-        return finish(&crate::protocol::failure::usage(error));
+        return finish(&crate::types::error::usage(error));
     }
     let result = run(arguments, command);
     super::output::print_repeats();

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::types::error::{Error, ErrorCode};
 
 pub(super) fn exit_code(code: ErrorCode) -> u8 {
     match code {
@@ -15,7 +15,7 @@ pub(super) fn exit_code(code: ErrorCode) -> u8 {
     }
 }
 
-pub(super) fn finish(failure: &Failure) -> ExitCode {
+pub(super) fn finish(failure: &Error) -> ExitCode {
     super::output::print_stderr(format_args!("cairn: {failure}"));
     ExitCode::from(exit_code(failure.code))
 }

@@ -10,9 +10,9 @@ use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
 use crate::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSummary};
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::daemon::OpenDashboard;
 use crate::protocol::request::Request;
+use crate::types::error::Result;
 use crate::types::input::address::parse_listen_address;
 use crate::types::input::duration::parse_duration;
 use crate::types::input::time::local_time;
@@ -64,11 +64,7 @@ pub(super) enum TokenVerb {
     },
 }
 
-fn call<R: Request>(
-    target: MountOrVolume,
-    request: &R,
-    output: &Output,
-) -> Result<R::Response, Failure> {
+fn call<R: Request>(target: MountOrVolume, request: &R, output: &Output) -> Result<R::Response> {
     Target::of_volume_or_path(target.mountpoint, target.volume)?.call(request, output)
 }
 
@@ -86,7 +82,7 @@ fn table(tokens: &[TokenSummary]) -> Vec<String> {
     table.lines()
 }
 
-pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<()> {
     match verb {
         TokenVerb::Create { name, target, role, lasts, user } => {
             let lasts_s = lasts.map(|lasts| lasts.as_secs());
@@ -112,7 +108,7 @@ pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn open(target: MountOrVolume, output: &Output) -> Result<(), Failure> {
+pub(super) fn open(target: MountOrVolume, output: &Output) -> Result<()> {
     output.text(&call(target, &OpenDashboard {}, output)?, "url");
     output.note("open this link within five minutes; it signs in one browser");
     Ok(())

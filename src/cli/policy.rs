@@ -11,16 +11,16 @@ use super::output::Output;
 use super::pins::select::is_volume_directory;
 use super::pins::text::{copies, files};
 use super::table::Table;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::policy::{
     DefinePolicy, ExplainPolicy, ListPolicies, Placement, Policies, PolicyChange,
     PolicyExplanation, PolicyPreview, RemovePolicy, SetPolicy, ShowPolicy,
 };
 use crate::replication::{ReplicationStatus, check_name};
+use crate::types::error::{Result, usage};
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
 
-pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
     match verb {
         PolicyVerb::Show { of, target } => show(of, target, output)?,
         PolicyVerb::Set { text, path, dry_run, volume } => {
@@ -72,7 +72,7 @@ fn print_policies(list: &Policies, output: &Output) {
     }
 }
 
-fn show(of: Option<PathBuf>, at: MountOrVolume, output: &Output) -> Result<(), Failure> {
+fn show(of: Option<PathBuf>, at: MountOrVolume, output: &Output) -> Result<()> {
     // An existing path takes precedence over a policy name, unless a mount follows it;
     // `./archive` is always a path.
     let is_name = |text: &&str| {
@@ -118,11 +118,11 @@ fn set(
     dry_run: bool,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let (text, path) = in_order(text, path);
-    let text = text.into_string().map_err(|text| {
-        Failure::new(ErrorCode::Usage, format!("{} is not a valid policy", text.display()))
-    })?;
+    let text = text
+        .into_string()
+        .map_err(|text| usage(format!("{} is not a valid policy", text.display())))?;
     let (target, path) = match path {
         // A volume directory stands for the volume's own policy, unlike the root of its mount.
         Some(dir) if is_volume_directory(&dir) => {

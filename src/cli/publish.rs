@@ -11,10 +11,10 @@ use serde::Serialize;
 use super::client::Target;
 use super::output::{Output, shown};
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::Export;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::runtime::{Bridge, Worker};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::{Cid, printable};
 use crate::volume::identity::Identity;
 
@@ -64,35 +64,33 @@ struct Unpublished {
     ended: usize,
 }
 
-fn kubo_failure(error: &BackendError) -> Failure {
-    Failure::new(ErrorCode::Failed, error.to_string())
+fn kubo_failure(error: &BackendError) -> Error {
+    failed(error.to_string())
 }
 
 fn wait<T>(
     bridge: &Bridge,
     timeout: Duration,
     call: impl Future<Output = Result<T, BackendError>>,
-) -> Result<T, Failure> {
+) -> Result<T> {
     bridge.wait(timeout, call).map_err(failed)?.map_err(|error| kubo_failure(&error))
 }
 
 /// Resolves `--to`, a URL or backend ID, to a backend specification.
-fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, Failure> {
-    let usage = |text: String| Failure::new(ErrorCode::Usage, text);
+fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> {
+    let usage = |text: String| Error::new(ErrorCode::Usage, text);
     if to.contains("://") {
         return BackendSpec::parse(to, &[]).map_err(|error| usage(error.to_string()));
     }
     let all = target.call(&ListBackends {}, output)?;
-    let url = all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
-        || {
-            let text = format!("backend `{to}` not found; see `cairn backend list`");
-            Failure::new(ErrorCode::NotFound, text)
-        },
-    )?;
+    let url =
+        all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
+            || not_found(format!("backend `{to}` not found; see `cairn backend list`")),
+        )?;
     BackendSpec::parse(url, &[]).map_err(|error| usage(error.to_string()))
 }
 
-pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure> {
+pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
     let (target, inner) = Target::of_path_in(&request.path, request.volume.clone())?;
     let spec = find_kubo(&target, &request.to, output)?;
     // The name depends only on the volume and path, so publishing again replaces the pin.
@@ -141,7 +139,7 @@ fn upload(
     kubo: &Arc<Publisher>,
     bridge: &Bridge,
     output: &Output,
-) -> Result<Cid, Failure> {
+) -> Result<Cid> {
     let (from, to) = std::io::pipe().map_err(failed)?;
     let (complete, is_complete) = tokio::sync::oneshot::channel();
     let (kubo, bridge) = (Arc::clone(kubo), bridge.clone());
@@ -164,7 +162,9 @@ fn upload(
         (Ok(root), Ok(_)) => Ok(root),
         // A broken pipe means that Kubo stopped reading, so report the upload error.
         (Err(error), Ok(_)) => Err(error),
-        (Err(uploaded), Err(written)) if written.message.contains("Broken pipe") => Err(uploaded),
+        (Err(uploaded), Err(written)) if written.to_string().contains("Broken pipe") => {
+            Err(uploaded)
+        }
         (_, Err(written)) => Err(written),
     }
 }

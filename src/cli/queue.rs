@@ -15,12 +15,12 @@ use super::pins::select::{
 };
 use super::pins::text::{files, path_cell};
 use super::table::Table;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::pins::{Paused, QueueRow};
 use crate::protocol::operations::queue::{
     CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
     QueuePauses, ResumeQueue, RetryQueued,
 };
+use crate::types::error::Result;
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, grouped, printable};
@@ -81,8 +81,8 @@ pub(super) enum QueueVerb {
     },
 }
 
-pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
-    let resolve = |MountOrVolume { mountpoint, volume }| -> Result<Target, Failure> {
+pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
+    let resolve = |MountOrVolume { mountpoint, volume }| -> Result<Target> {
         let (target, path) = resolve_scope(mountpoint, volume)?;
         if path.is_some() {
             output.note("this applies to the queue of the whole volume, not only to that path");
@@ -144,11 +144,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
 }
 
 /// Fetches pages until the limit is reached or the queue ends. The counters are the last page's.
-fn fetch_pages(
-    target: &Target,
-    mut request: ListQueue,
-    output: &Output,
-) -> Result<QueueListing, Failure> {
+fn fetch_pages(target: &Target, mut request: ListQueue, output: &Output) -> Result<QueueListing> {
     let mut items = Vec::new();
     loop {
         let mut page = target.call(&request, output)?;

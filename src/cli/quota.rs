@@ -7,21 +7,21 @@ use clap::{Args, Subcommand};
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::quota::{
     ListQuotas, Quota, Quotas, RemoveQuota, SetQuota, ShowQuotas,
 };
+use crate::types::error::Result;
 use crate::types::input::number::parse_count;
 use crate::types::{ByteSize, grouped};
 
-fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {
+fn target(of: QuotaPath) -> Result<(Target, Vec<u8>)> {
     match of.path {
         Some(path) => Target::of_path_in(&path, of.volume),
         None => Ok((Target::of_volume(of.volume)?, Vec::new())),
     }
 }
 
-pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<()> {
     match verb {
         QuotaVerb::Set { target: of, size, inodes } => {
             let (target, path) = target(of)?;

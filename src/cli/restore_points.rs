@@ -13,12 +13,12 @@ use super::args::time::check_time_zone;
 use super::client::Target;
 use super::output::{Output, or_dash, shown};
 use super::table::Table;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::restore_points::{
     ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, LocatedVersion,
     MAX_CHANGES, Moment, PathVersion, RestorePath, RestoredPath,
 };
 use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{ErrorCode, Result, damaged, failed, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::{exact_local_time, local_time, parse_time};
 use crate::types::{ByteSize, Suggestion, counted, grouped};
@@ -72,7 +72,7 @@ pub(super) struct Restore {
     volume: Option<PathBuf>,
 }
 
-fn locate(path: Option<&Path>, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>), Failure> {
+fn locate(path: Option<&Path>, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>)> {
     match path {
         Some(path) => Target::of_path_in(path, volume),
         None => Ok((Target::of_volume(volume)?, Vec::new())),
@@ -99,7 +99,7 @@ fn version_row(version: &PathVersion) -> Vec<String> {
     ]
 }
 
-pub(super) fn versions(arguments: Versions, output: &Output) -> Result<(), Failure> {
+pub(super) fn versions(arguments: Versions, output: &Output) -> Result<()> {
     let (target, path) = locate(arguments.path.as_deref(), arguments.volume)?;
     let found = target.call(&ListVersions { path }, output)?;
     let mut table = Table::new(&["AT", "TIME", "MODIFIED", "SIZE", "CONTENT"]).right_align(&[3]);
@@ -128,11 +128,7 @@ fn change_line(changed: &ChangedPath) -> String {
 }
 
 /// Returns the name of the oldest saved state, if `text` is a time before it.
-fn oldest_state_after(
-    target: &Target,
-    text: &str,
-    output: &Output,
-) -> Result<Option<String>, Failure> {
+fn oldest_state_after(target: &Target, text: &str, output: &Output) -> Result<Option<String>> {
     let now = SystemClock.now();
     let Ok(time) = parse_time(text, now) else { return Ok(None) };
     let versions = target.call(&ListVersions { path: Vec::new() }, output)?.versions;
@@ -142,7 +138,7 @@ fn oldest_state_after(
     Ok(is_later.then(|| oldest.at.name.clone()))
 }
 
-pub(super) fn diff(arguments: Diff, output: &Output) -> Result<(), Failure> {
+pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
     let Diff { from, to, path, limit, volume } = arguments;
     // A snapshot may be named like a directory, so a bare name is a path only if nothing else
     // selects a volume.
@@ -209,17 +205,16 @@ pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
 }
 
 /// Fails if a restore had to leave out files.
-pub(super) fn restore_outcome(done: &RestoredPath) -> Result<(), Failure> {
+pub(super) fn restore_outcome(done: &RestoredPath) -> Result<()> {
     if done.lost_files == 0 {
         return Ok(());
     }
-    let text = format!(
+    Err(damaged(format!(
         "the content of {} is no longer stored; everything else was restored\n  {}\nhint: look for \
          them in a backup",
         counted(done.lost_files, "file", "files"),
         done.lost.join("\n  ")
-    );
-    Err(Failure::new(ErrorCode::Damaged, text))
+    )))
 }
 
 /// Resolves a second path argument, which must be in the same volume as the first.
@@ -227,7 +222,7 @@ pub(super) fn destination(
     source: &Target,
     to: Option<&Path>,
     volume: Option<PathBuf>,
-) -> Result<Option<Vec<u8>>, Failure> {
+) -> Result<Option<Vec<u8>>> {
     let Some(to) = to else { return Ok(None) };
     let (target, to) = Target::of_path_in(to, volume)?;
     if target.volume() != source.volume() {
@@ -237,12 +232,7 @@ pub(super) fn destination(
 }
 
 /// Restores to a path outside the volume, by copying from where the mount shows the old version.
-fn copy_out(
-    target: &Target,
-    request: &LocateVersion,
-    to: &Path,
-    output: &Output,
-) -> Result<(), Failure> {
+fn copy_out(target: &Target, request: &LocateVersion, to: &Path, output: &Output) -> Result<()> {
     let shown = shown(to);
     if to.symlink_metadata().is_ok() {
         return Err(usage(format!(
@@ -270,7 +260,7 @@ fn copy_out(
     Ok(())
 }
 
-pub(super) fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
+pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
     let (target, path) = Target::of_path_in(&typed, volume.clone())?;

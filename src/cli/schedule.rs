@@ -16,10 +16,10 @@ use crate::archive::backup::Location;
 use crate::archive::backup::retention::Retention;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::backends::{BackendSpec, public_warning};
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
 };
+use crate::types::error::{Result, not_found, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, counted, printable};
@@ -101,11 +101,11 @@ pub(super) struct Add {
     keep: KeepArguments,
 }
 
-fn text_of(bytes: Vec<u8>) -> Result<String, Failure> {
+fn text_of(bytes: Vec<u8>) -> Result<String> {
     String::from_utf8(bytes).map_err(|_| usage("a path in cairn.toml must be valid UTF-8"))
 }
 
-fn absolute(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
+fn absolute(path: Option<PathBuf>) -> Result<Option<String>> {
     let path = path.map(std::path::absolute).transpose().map_err(usage)?;
     path.map(|path| text_of(path.into_os_string().into_encoded_bytes())).transpose()
 }
@@ -119,7 +119,7 @@ fn unambiguous(age: Duration) -> String {
     terms.collect::<Vec<String>>().join(" ")
 }
 
-fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
+fn add(arguments: Add, output: &Output) -> Result<()> {
     let MountOrVolume { mountpoint, volume } = arguments.volume_argument;
     let target = Target::of_volume_or_path(mountpoint.clone(), volume)?;
     let exclude =
@@ -248,7 +248,7 @@ fn history(status: &ScheduleStatus) -> Vec<String> {
     table.lines()
 }
 
-pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ScheduleVerb::Add(arguments) => add(*arguments, output)?,
@@ -266,9 +266,9 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<(), Failur
             let status =
                 all.iter().find(|one| one.schedule.name == name.trim()).ok_or_else(|| {
                     let name = printable(&name);
-                    let text =
-                        format!("there is no schedule `{name}`; `cairn schedule ls` lists them");
-                    Failure::new(ErrorCode::NotFound, text)
+                    not_found(format!(
+                        "there is no schedule `{name}`; `cairn schedule ls` lists them"
+                    ))
                 })?;
             output.lines(status, &history(status));
         }

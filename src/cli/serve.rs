@@ -17,8 +17,8 @@ use crate::backends::peer::PORT;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::address::parse_listen_address;
 use crate::types::{printable, readable_url};
 
@@ -91,17 +91,17 @@ struct ServedStore<'s> {
     store: &'s str,
 }
 
-fn failed(error: BackendError) -> Failure {
+fn failed(error: BackendError) -> Error {
     let code = match error.kind {
         ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,
         _ => ErrorCode::Failed,
     };
-    Failure::new(code, error.message)
+    Error::new(code, error.message)
 }
 
 /// Runs `cairn serve` until it is interrupted.
-pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Failure> {
-    let usage = |text: String| Failure::new(ErrorCode::Usage, text);
+pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
+    let usage = |text: String| Error::new(ErrorCode::Usage, text);
     let store = match (arguments.http, arguments.store) {
         (Some(listen), _) => return http(listen, arguments.target, output),
         (None, _) if arguments.target.volume.is_some() => {
@@ -112,8 +112,8 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     let url = if store.contains("://") {
         store
     } else {
-        let path = expand_home(store.into()).map_err(usage)?;
-        let path = std::path::absolute(path).map_err(crate::protocol::failure::failed)?;
+        let path = expand_home(store.into())?;
+        let path = std::path::absolute(path).map_err(crate::types::error::failed)?;
         let url = Url::from_file_path(&path);
         url.map_err(|()| usage(format!("{} is not a valid path", path.display())))?.into()
     };
@@ -145,7 +145,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
 
 /// Serves a volume's API and dashboard until interrupted. Uses the running daemon, or acts as the
 /// daemon if there is none.
-fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<(), Failure> {
+fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()> {
     super::mount::allocator::reexec_with_settings();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let announce = |listening: &DashboardUrl| {
@@ -160,19 +160,19 @@ fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()
     });
     match result {
         Some(ended) => report_shutdown(ended, started, &target, output),
-        None => run_serve(target.volume(), listen, |url| {
+        None => Ok(run_serve(target.volume(), listen, |url| {
             announce(&DashboardUrl { url: url.to_owned() });
-        }),
+        })?),
     }
 }
 
 /// Reports why the daemon stopped serving.
 fn report_shutdown(
-    ended: Result<Option<ServerStopped>, Failure>,
+    ended: Result<Option<ServerStopped>>,
     started: bool,
     target: &Target,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     match ended {
         // On a clean shutdown the daemon removes its socket first.
         Err(_) if started && !target.volume().join("control.sock").exists() => {
@@ -186,7 +186,7 @@ fn report_shutdown(
 }
 
 /// Serves a volume's contents until it is interrupted.
-pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<(), Failure> {
+pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()> {
     let AccessOptions { tokens, cert, key, insecure } = arguments.access;
     if arguments.all && tokens.is_none() {
         output.note(
@@ -195,8 +195,7 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
         );
     }
     // Send absolute paths: the daemon has a different working directory.
-    let absolute =
-        |path: PathBuf| std::path::absolute(path).map_err(crate::protocol::failure::failed);
+    let absolute = |path: PathBuf| std::path::absolute(path).map_err(crate::types::error::failed);
     let request = ServeGateway {
         listen: arguments.listen.to_string(),
         tokens: tokens.map(absolute).transpose()?,

@@ -9,11 +9,11 @@ use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::{Output, shell_word, shown};
 use super::table::Table;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot,
     Snapshot,
 };
+use crate::types::error::{Result, usage};
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, counted, grouped, printable};
 use crate::volume::identity::Identity;
@@ -103,7 +103,7 @@ fn table(snapshots: &[Snapshot]) -> Vec<String> {
 
 /// Returns whether the only argument of `snapshot create` is a directory rather than a name.
 /// Fails if both readings would work.
-fn is_directory_argument(word: &str) -> Result<bool, Failure> {
+fn is_directory_argument(word: &str) -> Result<bool> {
     // No snapshot can have such a name.
     if word.contains('/') || matches!(word, "." | "..") {
         return Ok(true);
@@ -129,7 +129,7 @@ fn create(
     path: Option<PathBuf>,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     if let (Some(word), None, None, None) = (&name, &mountpoint, &path, &volume)
         && is_directory_argument(word)?
     {
@@ -153,7 +153,7 @@ fn create(
     Ok(())
 }
 
-pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         SnapshotVerb::Create { name, mountpoint, path, volume } => {

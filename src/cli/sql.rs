@@ -8,9 +8,9 @@ use super::client::Target;
 use super::output::Output;
 use super::table::Table;
 use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::files::Found;
 use crate::protocol::operations::status::sql::RunQuery;
+use crate::types::error::Result;
 use crate::types::printable;
 
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ pub(super) struct Query {
 /// Query timeout. It bounds how long other queries wait, even if the client has disconnected.
 const SECONDS: u32 = 300;
 
-pub(super) fn query(request: Query, output: &Output) -> Result<(), Failure> {
+pub(super) fn query(request: Query, output: &Output) -> Result<()> {
     let at = request.target;
     let target = Target::of_volume_or_path(at.mountpoint, at.volume)?;
     let query = RunQuery { sql: request.sql, limit: request.limit, seconds: SECONDS };

@@ -4,16 +4,12 @@ use std::path::PathBuf;
 
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::files::SyncPath;
 use crate::replication::WriteResult;
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::volume::file_names::printable_once;
 
-pub(crate) fn sync(
-    path: Option<PathBuf>,
-    volume: Option<PathBuf>,
-    output: &Output,
-) -> Result<(), Failure> {
+pub(crate) fn sync(path: Option<PathBuf>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let (target, path) = match path {
         Some(path) => Target::of_path_in(&path, volume)?,
         None => (Target::of_volume(volume)?, Vec::new()),
@@ -21,7 +17,7 @@ pub(crate) fn sync(
     let synced = target.call(&SyncPath { path }, output)?;
     if let Some(text) = &synced.waits {
         output.printed_json(&synced);
-        return Err(Failure::new(ErrorCode::Degraded, text.clone()));
+        return Err(Error::new(ErrorCode::Degraded, text.clone()));
     }
     let what = match synced.path.trim_start_matches('/') {
         "" => "the volume".to_owned(),

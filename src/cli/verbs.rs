@@ -32,9 +32,9 @@ use super::volume::conflict::ConflictVerb;
 use super::volume::gc::{GcArguments, TrashVerb};
 use super::volume::recover::Recover;
 use super::volume::setup::{ConfigVerb, Init};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::telemetry::repeats::collapse_repeats;
 use crate::telemetry::{LogFormat, init_logging};
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::duration::parse_seconds;
 
 /// Help heading of the options that every command accepts.
@@ -345,9 +345,9 @@ pub(super) enum Verb {
 }
 
 /// Runs a command. `tree` builds the command tree, for the commands that describe it.
-pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(), Failure> {
+pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<()> {
     let level = arguments.log_level.as_deref();
-    let usage = |text: String| Failure::new(ErrorCode::Usage, text);
+    let usage = |text: String| Error::new(ErrorCode::Usage, text);
     if !matches!(arguments.verb, Verb::Mount(_)) {
         let usual = match arguments.verb {
             Verb::Serve(_) => "info",

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::error::{Result, usage};
+
 pub(super) const SECTION: &str = "commit";
 const MAX_SECONDS: u64 = 24 * 60 * 60;
 
@@ -32,12 +34,12 @@ impl CommitConfig {
         Duration::from_secs(self.replicate_open_s)
     }
 
-    pub(super) fn check(self) -> Result<(), String> {
+    pub(super) fn check(self) -> Result<()> {
         let values = [("interval_s", self.interval_s), ("replicate_open_s", self.replicate_open_s)];
         match values.iter().find(|(_, seconds)| !(1..=MAX_SECONDS).contains(seconds)) {
-            Some((key, seconds)) => {
-                Err(format!("{SECTION}.{key} = {seconds}: use a value from 1 to {MAX_SECONDS}"))
-            }
+            Some((key, seconds)) => Err(usage(format!(
+                "{SECTION}.{key} = {seconds}: use a value from 1 to {MAX_SECONDS}"
+            ))),
             None => Ok(()),
         }
     }

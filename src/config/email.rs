@@ -8,6 +8,7 @@ use lettre::message::{Mailbox, Mailboxes};
 use reqwest::Url;
 
 use crate::runtime::SecretSource;
+use crate::types::error::{Result, usage};
 use crate::types::input::path::parse_path;
 use crate::types::printable;
 
@@ -52,7 +53,7 @@ pub(crate) struct SmtpLogin {
 impl EmailConfig {
     /// Validates an SMTP URL and the settings beside it. Errors never repeat the URL or the
     /// password, either of which may hold a secret by mistake.
-    pub(super) fn parse(url: &str, settings: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub(super) fn parse(url: &str, settings: &BTreeMap<String, String>) -> Result<Self> {
         let get = |key: &str| settings.get(key).map(|value| value.trim());
         let url = parse_url(url)?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
@@ -60,33 +61,33 @@ impl EmailConfig {
             || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         let login = parse_login(get("user"), get("password"))?;
         let ca = get("ca").map(parse_path).transpose();
-        let ca = ca.map_err(|cause| format!("a hook's `ca`: {cause}"))?;
+        let ca = ca.map_err(|cause| usage(format!("a hook's `ca`: {cause}")))?;
         if ca.as_ref().is_some_and(|path| !path.is_absolute()) {
-            return Err("a hook's `ca` must be the absolute path of a PEM file".into());
+            return Err(usage("a hook's `ca` must be the absolute path of a PEM file"));
         }
 
         let is_smtps = url.scheme() == "smtps";
         let tls = match get("tls").map(str::to_ascii_lowercase).as_deref() {
             Some("implicit") => SmtpTls::Implicit,
             Some("starttls" | "none") if is_smtps => {
-                return Err("smtps:// means implicit TLS; remove `tls`, or use smtp://".into());
+                return Err(usage("smtps:// means implicit TLS; remove `tls`, or use smtp://"));
             }
             Some("starttls") => SmtpTls::StartTls,
             Some("none") => SmtpTls::None,
             Some(_) => {
-                return Err("a hook's `tls` must be \"starttls\", \"implicit\" or \"none\"".into());
+                return Err(usage("a hook's `tls` must be \"starttls\", \"implicit\" or \"none\""));
             }
             None if is_smtps || url.port() == Some(IMPLICIT_TLS_PORT) => SmtpTls::Implicit,
             None if is_loopback && login.is_none() && ca.is_none() => SmtpTls::None,
             None => SmtpTls::StartTls,
         };
         if tls == SmtpTls::None && login.is_some() && !is_loopback {
-            return Err(format!(
+            return Err(usage(format!(
                 "tls = \"none\" would send the password to {host} unencrypted; remove `tls`"
-            ));
+            )));
         }
         if tls == SmtpTls::None && ca.is_some() {
-            return Err("a hook's `ca` has no effect with tls = \"none\"; remove one".into());
+            return Err(usage("a hook's `ca` has no effect with tls = \"none\"; remove one"));
         }
         let port = url.port().unwrap_or(match tls {
             SmtpTls::Implicit => IMPLICIT_TLS_PORT,
@@ -94,16 +95,19 @@ impl EmailConfig {
             SmtpTls::None => 25,
         });
 
-        let from = get("from").ok_or("an e-mail hook needs `from`, the sender's address")?;
+        let from = get("from")
+            .ok_or_else(|| usage("an e-mail hook needs `from`, the sender's address"))?;
         let to = get("to").filter(|to| !to.is_empty());
-        let to = to.ok_or("an e-mail hook needs `to`, a list of recipients")?;
+        let to = to.ok_or_else(|| usage("an e-mail hook needs `to`, a list of recipients"))?;
         let to = to.split(RECIPIENT_SEPARATOR).map(|text| parse_mailboxes("to", text));
         let to = to.collect::<Result<Vec<_>, _>>()?.concat();
         if to.len() > MAX_RECIPIENTS {
-            return Err(format!("a hook's `to` can have at most {MAX_RECIPIENTS} recipients"));
+            return Err(usage(format!(
+                "a hook's `to` can have at most {MAX_RECIPIENTS} recipients"
+            )));
         }
         let Ok([from]) = <[Mailbox; 1]>::try_from(parse_mailboxes("from", from)?) else {
-            return Err("a hook's `from` must be one address".into());
+            return Err(usage("a hook's `from` must be one address"));
         };
         Ok(Self { host, port, tls, ca, login, from, to })
     }
@@ -115,11 +119,11 @@ impl EmailConfig {
     }
 }
 
-fn parse_url(text: &str) -> Result<Url, String> {
+fn parse_url(text: &str) -> Result<Url> {
     if text.contains('@') {
-        return Err(
-            "a hook's `smtp` must not contain credentials; use `user` and `password`".into()
-        );
+        return Err(usage(
+            "a hook's `smtp` must not contain credentials; use `user` and `password`",
+        ));
     }
     let is_server = |url: &Url| {
         url.host_str().is_some_and(|host| !host.is_empty())
@@ -128,28 +132,28 @@ fn parse_url(text: &str) -> Result<Url, String> {
             && url.fragment().is_none()
             && url.port() != Some(0)
     };
-    Url::parse(text).ok().filter(is_server).ok_or_else(|| SMTP_URL_FORM.into())
+    Url::parse(text).ok().filter(is_server).ok_or_else(|| usage(SMTP_URL_FORM))
 }
 
 /// The error for a value of `smtp` that names no server.
 pub(super) const SMTP_URL_FORM: &str =
     "a hook's `smtp` must be smtp://HOST[:PORT] or smtps://HOST[:PORT]";
 
-fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<SmtpLogin>, String> {
+fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<SmtpLogin>> {
     let (user, password) = match (user, password) {
         (None, None) => return Ok(None),
         (Some(user), Some(password)) if !user.is_empty() => (user, password),
-        _ => return Err("an e-mail hook needs both `user` and `password`, or neither".into()),
+        _ => return Err(usage("an e-mail hook needs both `user` and `password`, or neither")),
     };
-    let source = SecretSource::parse(password).ok_or(
-        "keep the SMTP password out of cairn.toml; use file:/PATH, env:NAME or command:TEXT",
-    )?;
+    let source = SecretSource::parse(password).ok_or_else(|| {
+        usage("keep the SMTP password out of cairn.toml; use file:/PATH, env:NAME or command:TEXT")
+    })?;
     let password = match source {
         SecretSource::File(path) => {
             let path = parse_path(&path.to_string_lossy()).ok().filter(|path| path.is_absolute());
-            SecretSource::File(
-                path.ok_or("a hook's password file needs an absolute path: file:/PATH")?,
-            )
+            SecretSource::File(path.ok_or_else(|| {
+                usage("a hook's password file needs an absolute path: file:/PATH")
+            })?)
         }
         other => other,
     };
@@ -157,17 +161,17 @@ fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<Smtp
 }
 
 /// Parses one or more addresses, separated by commas.
-fn parse_mailboxes(key: &str, text: &str) -> Result<Vec<Mailbox>, String> {
+fn parse_mailboxes(key: &str, text: &str) -> Result<Vec<Mailbox>> {
     let text = text.trim();
     let mailboxes = text.parse::<Mailboxes>().map(Vec::<Mailbox>::from).unwrap_or_default();
     // Addresses outside ASCII need the SMTPUTF8 extension, which many relays lack.
     let is_ascii = mailboxes.iter().all(|mailbox| mailbox.email.to_string().is_ascii());
     if mailboxes.is_empty() || !is_ascii || text.contains(char::is_control) {
-        return Err(format!(
+        return Err(usage(format!(
             "a hook's `{key}` has `{}`, which is not an ASCII e-mail address; write \
              \"me@example.org\" or \"Name <me@example.org>\", with commas between recipients",
             printable(text)
-        ));
+        )));
     }
     Ok(mailboxes)
 }
@@ -186,7 +190,7 @@ mod tests {
             .map_err(|error: toml::de::Error| error.message().to_owned())?;
         hook.check()?;
         assert_eq!(toml::from_str::<HookConfig>(&toml::to_string(&hook).unwrap()).unwrap(), hook);
-        hook.email().unwrap()
+        Ok(hook.email().unwrap()?)
     }
 
     #[test]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::email::{EmailConfig, RECIPIENT_SEPARATOR, SMTP_URL_FORM};
 use crate::replication::AlarmKind;
+use crate::types::error::Result;
 
 /// `[[hooks]]`: a command, a webhook or the e-mail recipients that receive alerts.
 ///
@@ -145,7 +146,7 @@ fn half_a_minute() -> u64 {
 
 impl HookConfig {
     /// Returns the settings of an e-mail hook, or `None` for another kind of hook.
-    pub(crate) fn email(&self) -> Option<Result<EmailConfig, String>> {
+    pub(crate) fn email(&self) -> Option<Result<EmailConfig>> {
         is_smtp_url(&self.webhook).then(|| EmailConfig::parse(&self.webhook, &self.headers))
     }
 

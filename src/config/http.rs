@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::error::{Result, usage};
 use crate::types::input::address::parse_listen_address;
 
 /// `[http]`: the API and the dashboard.
@@ -62,23 +63,23 @@ impl HttpConfig {
     }
 
     /// Rejects malformed or inconsistent values.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<()> {
         if self.cert.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
-            return Err(
-                "http.cert and http.key must be set together; set both or neither".to_owned()
-            );
+            return Err(usage("http.cert and http.key must be set together; set both or neither"));
         }
         let gateway = &self.gateway;
         if !gateway.is_empty() && !["https://", "http://"].iter().any(|s| gateway.starts_with(s)) {
-            return Err(format!("http.gateway: `{gateway}` is not a valid URL; use https://HOST"));
+            return Err(usage(format!(
+                "http.gateway: `{gateway}` is not a valid URL; use https://HOST"
+            )));
         }
         if let Some(host) = self.hosts.iter().find(|host| host.contains(['/', ':', ' '])) {
-            return Err(format!(
+            return Err(usage(format!(
                 "http.hosts: `{host}` is not a host name; use a name without a port, such as \
                  nas.lan"
-            ));
+            )));
         }
-        self.address().map(drop)
+        self.address().map(drop).map_err(usage)
     }
 }
 
@@ -101,7 +102,7 @@ mod tests {
             ("hosts = [\"nas.lan:7182\"]", "without a port"),
         ] {
             let error = check(bad).unwrap_err();
-            assert!(error.contains(hint), "{bad}: {error}");
+            assert!(error.to_string().contains(hint), "{bad}: {error}");
         }
     }
 }

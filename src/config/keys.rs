@@ -7,6 +7,7 @@ use super::value::Kind::{
 };
 use super::value::TimeUnit::{Days, Microseconds, Seconds};
 use super::value::UNLIMITED;
+use crate::types::error::{Result, usage};
 use crate::types::input::word::{closest, keyword};
 
 pub(super) const SECONDS: Kind = Time(Seconds);
@@ -37,9 +38,9 @@ impl Key {
     }
 
     /// Returns the setting, or an error that suggests the one that was probably meant.
-    pub(super) fn find(section: &str, name: &str) -> Result<&'static Self, String> {
+    pub(super) fn find(section: &str, name: &str) -> Result<&'static Self> {
         let found = KEYS.iter().find(|key| key.section == section && key.name == name);
-        found.ok_or_else(|| unknown_key(section, name))
+        found.ok_or_else(|| unknown_key(section, name)).map_err(usage)
     }
 
     pub(super) fn full_name(&self) -> String {

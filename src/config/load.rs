@@ -117,9 +117,9 @@ impl Config {
             take_section(&mut table, commit::SECTION).map_err(undecodable)?;
         let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(undecodable)?;
         let backup: BackupConfig = take_section(&mut table, BACKUP).map_err(undecodable)?;
-        backup.check().map_err(invalid)?;
+        backup.check().map_err(|error| invalid(error.into()))?;
         let schedules = parse_schedules(&mut table, &source)?;
-        commit.check().map_err(invalid)?;
+        commit.check().map_err(|error| invalid(error.into()))?;
         let hooks = parse_entries(&mut table, "hooks", &source, HookConfig::check)?;
         let config = Self { hooks, ..table.try_into().map_err(undecodable)? };
         let policy = config.volume.policy.parse::<Policy>();
@@ -137,7 +137,7 @@ impl Config {
         }
         config.replication.check().map_err(invalid)?;
         config.capacity.ceiling().map_err(invalid)?;
-        config.http.check().map_err(invalid)?;
+        config.http.check().map_err(|error| invalid(error.into()))?;
         Ok((Settings { config, commit, restore_points, backup, schedules }, origins))
     }
 
@@ -159,7 +159,8 @@ fn apply_environment(
         let name = key.variable();
         let origin = if let Some(text) = environment(&name) {
             let value = key.kind.parse(&text);
-            let value = value.map_err(|reason| ConfigError::Environment { name, reason })?;
+            let value =
+                value.map_err(|reason| ConfigError::Environment { name, reason: reason.into() })?;
             let section = table.entry(key.section).or_insert_with(|| toml::Table::new().into());
             if let Some(section) = section.as_table_mut() {
                 section.insert(key.name.to_owned(), value);
@@ -194,7 +195,7 @@ fn parse_schedules(
         } else if schedules[..index].iter().any(|earlier| earlier.name == spec.name) {
             Err(format!("name: two schedules are called `{}`", spec.name))
         } else {
-            spec.check()
+            spec.check().map_err(String::from)
         };
         checked.map_err(|reason| {
             let key = reason.split_once(": ").map_or("", |(key, _)| key);

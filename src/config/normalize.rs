@@ -42,7 +42,7 @@ pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), Co
 fn settings(section: &str, keys: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
     for (name, value) in keys.iter_mut() {
         let fail = |reason: String| source.error(&[section, name], reason);
-        let key = Key::find(section, name).map_err(fail)?;
+        let key = Key::find(section, name).map_err(|error| fail(error.into()))?;
         let converted = key.kind.convert(value, source.float_text(&[section, name]));
         *value = converted.map_err(|cause| fail(format!("{section}.{name}: {cause}")))?;
     }
@@ -68,9 +68,9 @@ fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> 
             };
             if name.ends_with("_s") {
                 let float_text = source.float_text(&["hooks", &index.to_string(), name]);
-                *value = SECONDS.convert(value, float_text).map_err(fail)?;
+                *value = SECONDS.convert(value, float_text).map_err(|error| fail(error.into()))?;
             } else if name == "on" {
-                let alarms = Kind::List.convert(value, None).map_err(fail)?;
+                let alarms = Kind::List.convert(value, None).map_err(|error| fail(error.into()))?;
                 let alarms = alarms.as_array().into_iter().flatten().filter_map(Value::as_str);
                 *value = alarms.map(keyword).collect::<Vec<_>>().into();
             } else if name == "command" && value.is_str() {

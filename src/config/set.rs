@@ -8,24 +8,27 @@ use super::keys::{KEYS, Key, unknown_key, unknown_section};
 use super::load::Settings;
 use super::runtime_settings::Upkeep;
 use super::sections::Config;
+use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
 
 /// Returns the setting that `name`, a `section.key` in any letter case, refers to.
-fn settable(name: &str) -> Result<&'static Key, String> {
+fn settable(name: &str) -> Result<&'static Key> {
     let name = keyword(name);
     let Some((section, key)) = name.split_once('.') else {
         let unknown = unknown_key("", &name);
-        return Err(format!("expected SECTION.KEY, such as replication.grace_s: {unknown}"));
+        return Err(usage(format!("expected SECTION.KEY, such as replication.grace_s: {unknown}")));
     };
     match (section, key) {
         ("volume", "policy") => {
-            Err("change the policy with `cairn policy set`, which also applies it".into())
+            Err(usage("change the policy with `cairn policy set`, which also applies it"))
         }
-        ("policies", _) => Err("define a named policy with `cairn policy define`".into()),
-        ("backends", _) => Err("change a backend with `cairn backend set`".into()),
-        ("schedules", _) => Err("change a schedule with `cairn schedule add --replace`".into()),
-        ("hooks", _) => Err("edit [[hooks]] in the file".into()),
-        _ if KEYS.iter().all(|known| known.section != section) => Err(unknown_section(section)),
+        ("policies", _) => Err(usage("define a named policy with `cairn policy define`")),
+        ("backends", _) => Err(usage("change a backend with `cairn backend set`")),
+        ("schedules", _) => Err(usage("change a schedule with `cairn schedule add --replace`")),
+        ("hooks", _) => Err(usage("edit [[hooks]] in the file")),
+        _ if KEYS.iter().all(|known| known.section != section) => {
+            Err(usage(unknown_section(section)))
+        }
         _ => Key::find(section, key),
     }
 }
@@ -65,7 +68,7 @@ impl Config {
             let now = toml::Table::try_from(&settings).map_err(|e| invalid(e.to_string()))?;
             let mut seen = Vec::new();
             for (name, text) in values {
-                let key = settable(name).map_err(invalid)?;
+                let key = settable(name).map_err(|error| invalid(error.into()))?;
                 let full_name = key.full_name();
                 if seen.contains(&full_name) {
                     return Err(invalid(format!("{full_name} is set twice")));

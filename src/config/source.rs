@@ -10,7 +10,8 @@ use crate::types::input::word::parse_bool;
 
 /// Decodes the bytes of the file at `path`.
 pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<String, ConfigError> {
-    decode_text(bytes).map_err(|reason| ConfigError::Invalid { path: path.to_owned(), reason })
+    decode_text(bytes)
+        .map_err(|reason| ConfigError::Invalid { path: path.to_owned(), reason: reason.into() })
 }
 
 /// A file that is valid TOML.

@@ -7,6 +7,7 @@ use toml::Value;
 use crate::backends::Micros;
 use crate::telemetry::parse_log_filter;
 use crate::types::ByteSize;
+use crate::types::error::{Result, usage};
 use crate::types::input::address::parse_listen_address;
 use crate::types::input::duration::parse_duration;
 use crate::types::input::number::{parse_amount, parse_count};
@@ -65,16 +66,14 @@ pub(super) enum Kind {
 
 impl Kind {
     /// Converts typed text to the value that the setting's field deserializes from.
-    pub(super) fn parse(self, text: &str) -> Result<Value, String> {
+    pub(super) fn parse(self, text: &str) -> Result<Value> {
         let text = text.trim();
         Ok(match self {
             Self::Amount | Self::Path | Self::Address if text.is_empty() => text.into(),
             Self::Boolean => parse_bool(text)?.into(),
             Self::Count(max) => integer(parse_count(text)?, max)?,
             Self::Percent => integer(parse_count(text.trim_end_matches('%'))?, UNLIMITED)?,
-            Self::Size => {
-                integer(text.parse::<ByteSize>().map_err(|e| e.to_string())?.0, UNLIMITED)?
-            }
+            Self::Size => integer(text.parse::<ByteSize>().map_err(usage)?.0, UNLIMITED)?,
             Self::Rate => integer(parse_rate(text)?, UNLIMITED)?,
             Self::Time(unit) => {
                 let max = if unit == TimeUnit::Microseconds { u16::MAX.into() } else { UNLIMITED };
@@ -85,7 +84,10 @@ impl Kind {
             Self::Choice(words) => {
                 let word = keyword(text);
                 if !words.contains(&word.as_str()) {
-                    return Err(format!("`{text}` is not valid: use {}", words.join(" or ")));
+                    return Err(usage(format!(
+                        "`{text}` is not valid: use {}",
+                        words.join(" or ")
+                    )));
                 }
                 word.into()
             }
@@ -99,7 +101,7 @@ impl Kind {
 
     /// Like [`Self::parse`], for a value in the file. Quotes around a number or a boolean are
     /// optional. `float_text` is how the file writes `value`, if that is a float.
-    pub(super) fn convert(self, value: &Value, float_text: Option<&str>) -> Result<Value, String> {
+    pub(super) fn convert(self, value: &Value, float_text: Option<&str>) -> Result<Value> {
         let is_text = matches!(self, Self::Path | Self::Policy | Self::Text | Self::List);
         match value {
             Value::String(text) => self.parse(text),
@@ -112,9 +114,11 @@ impl Kind {
                 _ => self.parse(&number.to_string()),
             },
             Value::Boolean(truth) if !is_text => self.parse(&truth.to_string()),
-            other => {
-                Err(format!("expected {}, but found a TOML {}", self.expected(), other.type_str()))
-            }
+            other => Err(usage(format!(
+                "expected {}, but found a TOML {}",
+                self.expected(),
+                other.type_str()
+            ))),
         }
     }
 
@@ -146,27 +150,27 @@ impl Kind {
     }
 }
 
-fn integer(number: u64, max: u64) -> Result<Value, String> {
+fn integer(number: u64, max: u64) -> Result<Value> {
     let fitting = i64::try_from(number).ok().filter(|_| number <= max);
     fitting
         .map(Value::Integer)
-        .ok_or_else(|| format!("{number} is too large; the maximum is {max}"))
+        .ok_or_else(|| usage(format!("{number} is too large; the maximum is {max}")))
 }
 
 /// Parses a bare number of `unit`, or a duration that is a whole number of them.
-fn time(text: &str, unit: TimeUnit) -> Result<u64, String> {
+fn time(text: &str, unit: TimeUnit) -> Result<u64> {
     if !text.contains(char::is_alphabetic) {
         return parse_count(text).map_err(|error| {
-            format!("{error}; use a number of {}, or a duration with a unit", unit.name())
+            usage(format!("{error}; use a number of {}, or a duration with a unit", unit.name()))
         });
     }
     // Hardly any setting is meant in months, and `5M` is an easy way to mistype five minutes.
     if text.strip_suffix('M').is_some_and(|number| !number.contains(char::is_alphabetic)) {
-        return Err(format!("`{text}` is ambiguous: write min or months as the unit"));
+        return Err(usage(format!("`{text}` is ambiguous: write min or months as the unit")));
     }
     let (nanos, unit_nanos) = (parse_duration(text)?.as_nanos(), unit.length().as_nanos());
     if !nanos.is_multiple_of(unit_nanos) {
-        return Err(format!("`{text}` is not a whole number of {}", unit.name()));
+        return Err(usage(format!("`{text}` is not a whole number of {}", unit.name())));
     }
     Ok(u64::try_from(nanos / unit_nanos).unwrap_or(u64::MAX))
 }

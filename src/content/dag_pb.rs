@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 
+use crate::types::error::{Result, damaged};
 use crate::types::{Cid, WideCid};
 
 /// Values of the `UnixFS` `Data.Type` field.
@@ -166,15 +167,15 @@ enum Value {
 }
 
 impl Fields {
-    fn varint(&mut self) -> Result<u64, String> {
+    fn varint(&mut self) -> Result<u64> {
         let mut rest = self.rest.iter().copied();
         let value =
-            read_varint(64, || rest.next().ok_or_else(|| "truncated varint".into()), String::from)?;
+            read_varint(64, || rest.next().ok_or_else(|| damaged("truncated varint")), damaged)?;
         drop(self.rest.split_to(varint_len(value) as usize));
         Ok(value)
     }
 
-    fn next(&mut self) -> Result<Option<(u64, Value)>, String> {
+    fn next(&mut self) -> Result<Option<(u64, Value)>> {
         if self.rest.is_empty() {
             return Ok(None);
         }
@@ -182,23 +183,23 @@ impl Fields {
         let value = match key & 7 {
             0 => Value::Varint(self.varint()?),
             2 => {
-                let len = usize::try_from(self.varint()?).map_err(|e| e.to_string())?;
+                let len = usize::try_from(self.varint()?).map_err(damaged)?;
                 if len > self.rest.len() {
-                    return Err(format!(
+                    return Err(damaged(format!(
                         "a field of {len} bytes exceeds the remaining {}",
                         self.rest.len()
-                    ));
+                    )));
                 }
                 Value::Bytes(self.rest.split_to(len))
             }
             5 => {
                 let Some(bytes) = self.rest.first_chunk::<4>().copied() else {
-                    return Err("truncated fixed32".into());
+                    return Err(damaged("truncated fixed32"));
                 };
                 drop(self.rest.split_to(4));
                 Value::Fixed32(u32::from_le_bytes(bytes))
             }
-            wire => return Err(format!("wire type {wire}")),
+            wire => return Err(damaged(format!("wire type {wire}"))),
         };
         Ok(Some((key >> 3, value)))
     }
@@ -206,7 +207,7 @@ impl Fields {
 
 /// Decodes a dag-pb node as strictly as the specification requires: no unknown or duplicate fields,
 /// and all links contiguous (before or after the data).
-pub(super) fn decode(bytes: &Bytes) -> Result<PbNode, String> {
+pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
     let mut fields = Fields { rest: bytes.clone() };
     let mut node = PbNode::default();
     let mut links_ended = false;
@@ -216,27 +217,27 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode, String> {
                 node.data = Some(data);
                 links_ended = !node.links.is_empty();
             }
-            (1, Value::Bytes(_)) => return Err("two data fields".into()),
-            (2, Value::Bytes(_)) if links_ended => return Err("links around the data".into()),
+            (1, Value::Bytes(_)) => return Err(damaged("two data fields")),
+            (2, Value::Bytes(_)) if links_ended => return Err(damaged("links around the data")),
             (2, Value::Bytes(link)) => {
                 let (link, inline) = decode_link(link)?;
                 node.long_inline.extend(inline.map(|block| (node.links.len(), block)));
                 node.links.push(link);
             }
-            (field, _) => return Err(format!("unknown field {field} in PBNode")),
+            (field, _) => return Err(damaged(format!("unknown field {field} in PBNode"))),
         }
     }
     Ok(node)
 }
 
 /// Decodes a link. Its fields must be in the order hash, name, size, each at most once.
-fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>), String> {
+fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
     let mut fields = Fields { rest: bytes };
     let (mut cid, mut name, mut tsize) = (None, Vec::new(), 0);
     let (mut last, mut inline) = (0, None);
     while let Some((field, value)) = fields.next()? {
         if field <= last {
-            return Err(format!("field {field} after field {last} in PBLink"));
+            return Err(damaged(format!("field {field} after field {last} in PBLink")));
         }
         last = field;
         match (field, value) {
@@ -246,32 +247,33 @@ fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>), String> {
                     id
                 } else {
                     rest = &bytes[..];
-                    let id = WideCid::read(&mut rest).map_err(|e| format!("link CID: {e}"))?;
+                    let id =
+                        WideCid::read(&mut rest).map_err(|e| damaged(format!("link CID: {e}")))?;
                     inline = id.long_inline_block().map(Bytes::copy_from_slice);
                     id.narrow()
                 };
                 if !rest.is_empty() {
-                    return Err("trailing bytes after a link CID".into());
+                    return Err(damaged("trailing bytes after a link CID"));
                 }
                 cid = Some(id);
             }
             (2, Value::Bytes(bytes)) => name = bytes.to_vec(),
             (3, Value::Varint(value)) => tsize = value,
-            (field, _) => return Err(format!("unknown field {field} in PBLink")),
+            (field, _) => return Err(damaged(format!("unknown field {field} in PBLink"))),
         }
     }
-    Ok((PbLink { cid: cid.ok_or("a link without a CID")?, name, tsize }, inline))
+    Ok((PbLink { cid: cid.ok_or_else(|| damaged("a link without a CID"))?, name, tsize }, inline))
 }
 
-fn once<T>(slot: &mut Option<T>, value: T, what: &str) -> Result<(), String> {
+fn once<T>(slot: &mut Option<T>, value: T, what: &str) -> Result<()> {
     match slot.replace(value) {
         None => Ok(()),
-        Some(_) => Err(format!("{what} occurs twice in UnixFS data")),
+        Some(_) => Err(damaged(format!("{what} occurs twice in UnixFS data"))),
     }
 }
 
 /// Decodes the `UnixFS` message of a node.
-pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs, String> {
+pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
     let mut fields = Fields { rest: bytes.clone() };
     let mut message = UnixFs::default();
     let mut kind = None;
@@ -291,27 +293,27 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs, String> {
             (5, Value::Varint(hash)) => once(&mut message.hash_type, hash, "the hash type")?,
             (6, Value::Varint(fanout)) => once(&mut message.fanout, fanout, "the fanout")?,
             (7, Value::Varint(mode)) => {
-                let mode = u32::try_from(mode).map_err(|_| "a mode over 32 bits")?;
+                let mode = u32::try_from(mode).map_err(|_| damaged("a mode over 32 bits"))?;
                 once(&mut message.mode, mode, "the mode")?;
             }
             (8, Value::Bytes(time)) => once(&mut message.mtime, decode_time(time)?, "the mtime")?,
-            (field, _) => return Err(format!("unknown field {field} in UnixFS data")),
+            (field, _) => return Err(damaged(format!("unknown field {field} in UnixFS data"))),
         }
     }
-    message.kind = kind.ok_or("UnixFS data without a type")?;
+    message.kind = kind.ok_or_else(|| damaged("UnixFS data without a type"))?;
     Ok(message)
 }
 
-fn decode_time(bytes: Bytes) -> Result<(i64, u32), String> {
+fn decode_time(bytes: Bytes) -> Result<(i64, u32)> {
     let mut fields = Fields { rest: bytes };
     let (mut seconds, mut nanos) = (None, 0);
     while let Some((field, value)) = fields.next()? {
         match (field, value) {
             (1, Value::Varint(value)) => seconds = Some(value.cast_signed()),
             (2, Value::Fixed32(value)) if (1..1_000_000_000).contains(&value) => nanos = value,
-            (2, Value::Fixed32(value)) => return Err(format!("{value} nanoseconds")),
-            (field, _) => return Err(format!("unknown field {field} in UnixTime")),
+            (2, Value::Fixed32(value)) => return Err(damaged(format!("{value} nanoseconds"))),
+            (field, _) => return Err(damaged(format!("unknown field {field} in UnixTime"))),
         }
     }
-    Ok((seconds.ok_or("UnixTime without seconds")?, nanos))
+    Ok((seconds.ok_or_else(|| damaged("UnixTime without seconds"))?, nanos))
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::dag_pb::{self, TYPE_DIRECTORY, TYPE_FILE, TYPE_HAMT, TYPE_RAW, TYPE_SYMLINK};
 use super::error::ContentError;
 use super::node::inline_block;
+use crate::types::error::{Result, damaged};
 use crate::types::{Cid, WideCid, cid};
 
 pub(crate) const CBOR: u64 = 0x51;
@@ -64,10 +65,10 @@ pub(crate) fn children(id: &Cid, data: &Bytes) -> Result<Vec<Child>, ContentErro
         DAG_JSON => ("dag-json", json_children(data)),
         _ => return Ok(Vec::new()),
     };
-    found.map_err(|reason| ContentError::Malformed { cid: *id, codec, reason })
+    found.map_err(|reason| ContentError::Malformed { cid: *id, codec, reason: reason.into() })
 }
 
-fn pb_children(data: &Bytes) -> Result<Vec<Child>, String> {
+fn pb_children(data: &Bytes) -> Result<Vec<Child>> {
     let node = dag_pb::decode(data)?;
     let mut children: Vec<Child> = node.links.iter().map(|link| link.cid.into()).collect();
     for (position, block) in node.long_inline {
@@ -95,16 +96,21 @@ fn cbor_head(rest: &mut &[u8]) -> Option<(u8, u64)> {
 }
 
 /// Scans the items without building them, so nesting costs no memory and any inline CID fits.
-fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>, String> {
+fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
     let (mut children, mut expected, mut is_link) = (Vec::new(), 1u64, false);
     while expected > 0 {
-        let (major, argument) = cbor_head(&mut rest).ok_or("an invalid or truncated item")?;
+        let (major, argument) =
+            cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
         let follows_tag = std::mem::replace(&mut is_link, major == 6 && argument == CBOR_LINK_TAG);
         let nested = match major {
             2 | 3 => {
-                let bytes = rest.split_off(..argument as usize).ok_or("a truncated string")?;
+                let bytes = rest
+                    .split_off(..argument as usize)
+                    .ok_or_else(|| damaged("a truncated string"))?;
                 if follows_tag {
-                    let mut id = bytes.strip_prefix(&[0]).ok_or("a link without its prefix")?;
+                    let mut id = bytes
+                        .strip_prefix(&[0])
+                        .ok_or_else(|| damaged("a link without its prefix"))?;
                     children.push(WideCid::read(&mut id)?.into());
                 }
                 0
@@ -116,15 +122,15 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>, String> {
         };
         expected = (expected - 1).saturating_add(nested);
     }
-    if rest.is_empty() { Ok(children) } else { Err("trailing bytes".into()) }
+    if rest.is_empty() { Ok(children) } else { Err(damaged("trailing bytes")) }
 }
 
 fn json_link(value: &Value) -> Option<WideCid> {
     WideCid::parse(value.as_object().filter(|map| map.len() == 1)?.get("/")?.as_str()?)
 }
 
-fn json_children(data: &[u8]) -> Result<Vec<Child>, String> {
-    let top: Value = serde_json::from_slice(data).map_err(|error| error.to_string())?;
+fn json_children(data: &[u8]) -> Result<Vec<Child>> {
+    let top: Value = serde_json::from_slice(data).map_err(damaged)?;
     let (mut children, mut stack) = (Vec::new(), vec![&top]);
     while let Some(value) = stack.pop() {
         match (json_link(value), value) {

@@ -6,6 +6,7 @@ use super::dag_pb::{self, PbNode, UnixFs};
 use super::error::ContentError;
 use super::link::{DirectoryEntry, Link};
 use super::names::escape_name;
+use crate::types::error::{Result, damaged};
 use crate::types::{Cid, Timestamp, cid};
 
 /// Maximum digest length of an identity CID (ipfs/specs, CVE-2023-25568).
@@ -122,9 +123,11 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
         cid::DAG_PB => {}
         codec => return Err(ContentError::UnsupportedCodec { cid: *id, codec }),
     }
-    let node = dag_pb::decode(data).map_err(|reason| malformed("dag-pb", reason))?;
+    let node = dag_pb::decode(data).map_err(|reason| malformed("dag-pb", reason.into()))?;
     let unixfs = match &node.data {
-        Some(data) => dag_pb::decode_unixfs(data).map_err(|reason| malformed("unixfs", reason))?,
+        Some(data) => {
+            dag_pb::decode_unixfs(data).map_err(|reason| malformed("unixfs", reason.into()))?
+        }
         None => return Err(malformed("unixfs", "a node without data".into())),
     };
     let metadata = UnixFsMetadata {
@@ -141,73 +144,75 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
         dag_pb::TYPE_SYMLINK if node.links.is_empty() => {
             Ok(Node::Symlink { target: unixfs.data.unwrap_or_default(), metadata })
         }
-        dag_pb::TYPE_SYMLINK => Err("a symlink with links".into()),
+        dag_pb::TYPE_SYMLINK => Err(damaged("a symlink with links")),
         dag_pb::TYPE_HAMT => shard(node, &unixfs, metadata),
-        kind => Err(format!("type {kind} is not a file, directory, symlink or shard")),
+        kind => Err(damaged(format!("type {kind} is not a file, directory, symlink or shard"))),
     }
-    .map_err(|reason| malformed("unixfs", reason))
+    .map_err(|reason| malformed("unixfs", reason.into()))
 }
 
-fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node, String> {
+fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
     if node.links.len() != unixfs.block_sizes.len() {
-        return Err(format!(
+        return Err(damaged(format!(
             "{} links, {} block sizes",
             node.links.len(),
             unixfs.block_sizes.len()
-        ));
+        )));
     }
     let data = unixfs.data.unwrap_or_default();
     let mut size = data.len() as u64;
     let mut links = Vec::with_capacity(node.links.len());
     for (link, block) in node.links.into_iter().zip(unixfs.block_sizes) {
-        size = size.checked_add(block).ok_or("sizes over 64 bits")?;
+        size = size.checked_add(block).ok_or_else(|| damaged("sizes over 64 bits"))?;
         links.push(Link { cid: link.cid, size: block, tsize: link.tsize });
     }
     match unixfs.file_size {
-        Some(declared_size) if declared_size != size => {
-            Err(format!("declared file size is {declared_size}, but its parts total {size}"))
-        }
+        Some(declared_size) if declared_size != size => Err(damaged(format!(
+            "declared file size is {declared_size}, but its parts total {size}"
+        ))),
         _ => Ok(Node::File { data, links, size, metadata }),
     }
 }
 
-fn entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry, String> {
+fn entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry> {
     // Kubo stores the bytes of a file name as they are.
     let name = String::from_utf8(link.name).unwrap_or_else(|name| escape_name(name.as_bytes()));
-    let name = name.get(prefix..).ok_or("a shard link with a short name")?.to_owned();
+    let name =
+        name.get(prefix..).ok_or_else(|| damaged("a shard link with a short name"))?.to_owned();
     Ok(DirectoryEntry { name, link: Link { cid: link.cid, size: 0, tsize: link.tsize } })
 }
 
-fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node, String> {
-    let fanout = unixfs.fanout.ok_or("a shard without a fanout")?;
+fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
+    let fanout = unixfs.fanout.ok_or_else(|| damaged("a shard without a fanout"))?;
     if !fanout.is_power_of_two() || !(8..=MAX_FANOUT).contains(&fanout) {
-        return Err(format!("a fanout of {fanout}"));
+        return Err(damaged(format!("a fanout of {fanout}")));
     }
     if unixfs.hash_type != Some(super::hamt::MURMUR3_X64_64) {
-        return Err("a shard hashed with something other than murmur3-x64-64".into());
+        return Err(damaged("a shard hashed with something other than murmur3-x64-64"));
     }
     let prefix = format!("{:X}", fanout - 1).len();
     let bitmap = unixfs.data.as_deref().unwrap_or_default();
     if bitmap.len() as u64 > fanout / 8 {
-        return Err(format!("a bitmap of {} bytes", bitmap.len()));
+        return Err(damaged(format!("a bitmap of {} bytes", bitmap.len())));
     }
     let bits: u32 = bitmap.iter().map(|byte| byte.count_ones()).sum();
     if bits as usize != node.links.len() {
-        return Err(format!("{} links, {bits} bits", node.links.len()));
+        return Err(damaged(format!("{} links, {bits} bits", node.links.len())));
     }
     let (mut entries, mut shards, mut buckets) = (Vec::new(), Vec::new(), Vec::new());
     let order = node.links.iter().map(|link| link.cid).collect();
     let mut last = None;
     for link in node.links {
-        let slot = bucket(&link.name, prefix).ok_or("a shard link without a bucket")?;
+        let slot =
+            bucket(&link.name, prefix).ok_or_else(|| damaged("a shard link without a bucket"))?;
         if last.is_some_and(|last| slot <= last) {
-            return Err(format!("bucket {slot:X} out of order"));
+            return Err(damaged(format!("bucket {slot:X} out of order")));
         }
         last = Some(slot);
         // A big-endian integer whose leading zero bytes may be absent.
         let byte = bitmap.len().checked_sub(slot / 8 + 1).and_then(|at| bitmap.get(at));
         if byte.is_none_or(|byte| byte >> (slot % 8) & 1 == 0) {
-            return Err(format!("bucket {slot:X} is not in the bitmap"));
+            return Err(damaged(format!("bucket {slot:X} is not in the bitmap")));
         }
         if link.name.len() == prefix {
             shards.push(Link { cid: link.cid, size: 0, tsize: link.tsize });

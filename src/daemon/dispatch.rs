@@ -12,7 +12,6 @@ use crate::admin::dispatch::dispatch;
 use crate::admin::files::edit::edit;
 use crate::admin::operation::Context;
 use crate::protocol::auth::{CreateToken, DelegateToken, ListTokens, RevokeToken};
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::handler::Progress;
 use crate::protocol::operations::backend::keys::{EditKeys, EditedKeys};
 use crate::protocol::operations::daemon::{
@@ -29,6 +28,7 @@ use crate::protocol::operations::status::cluster::{
 };
 use crate::protocol::operations::status::history::GetStats;
 use crate::protocol::request::{Message, Request, encode};
+use crate::types::error::{Error, Result, failed, usage};
 
 /// The requests whose effect a recovery restores from the owner's record.
 const CHANGE_SETTINGS: [&str; 7] = [
@@ -42,7 +42,7 @@ const CHANGE_SETTINGS: [&str; 7] = [
 ];
 
 impl DaemonState {
-    fn member(&self) -> Result<&Arc<Node>, Failure> {
+    fn member(&self) -> Result<&Arc<Node>> {
         self.node().ok_or_else(|| {
             usage("the volume is not mounted in a cluster; see `cairn mount --help`")
         })
@@ -54,13 +54,12 @@ impl DaemonState {
         message: &Message,
         client: i32,
         progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value> {
         // These wait for other nodes, and must not keep a replaced session open meanwhile.
         match message.name() {
             GetCluster::NAME => {
-                return message.serve(|GetCluster {}| {
-                    Ok::<_, Failure>(self.node().map(|node| node.status()))
-                });
+                return message
+                    .serve(|GetCluster {}| Ok::<_, Error>(self.node().map(|node| node.status())));
             }
             PromoteNode::NAME => return message.serve(|request| self.member()?.promote(request)),
             LeaveCluster::NAME => return message.serve(|request| self.member()?.remove(request)),

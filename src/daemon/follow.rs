@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::state::DaemonState;
 use crate::admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page, resolve_filter};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
 use crate::protocol::request::Sink;
+use crate::types::error::{Result, busy, usage};
 
 /// Maximum number of concurrent followers. Each occupies a thread.
 const MAX_FOLLOWERS: usize = 8;
@@ -29,18 +29,18 @@ impl DaemonState {
         &self,
         request: ListEvents,
         sink: Sink<'_, Event>,
-    ) -> Result<EventsResponse, Failure> {
+    ) -> Result<EventsResponse> {
         if self.volume.lock().as_ref().is_some_and(|volume| !volume.is_served()) {
             let text = "cannot follow events: the volume is not mounted; run `cairn mount` \
                  first, or omit --follow";
-            return Err(Failure::new(ErrorCode::Usage, text));
+            return Err(usage(text));
         }
         let before = self.followers.fetch_add(1, Ordering::AcqRel);
         let _slot = SlotGuard(&self.followers);
         if before >= MAX_FOLLOWERS {
-            let text =
-                format!("{MAX_FOLLOWERS} clients are already following events; stop one of them");
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(busy(format!(
+                "{MAX_FOLLOWERS} clients are already following events; stop one of them"
+            )));
         }
         let mut query = request.query;
         let ended =

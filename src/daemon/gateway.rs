@@ -23,11 +23,11 @@ use crate::node::{
     CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway_with,
 };
 use crate::protocol::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::daemon::{GatewayUrls, ServeGateway, ServerStopped};
 use crate::protocol::request::Sink;
 use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::{Step, Worker};
+use crate::types::error::{Error, ErrorCode, Result, busy, usage};
 use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
 use crate::volume::{Volume, blocks};
@@ -128,7 +128,7 @@ pub(super) fn backend_error(error: VfsError) -> BackendError {
 
 impl FileTree {
     fn principal(&self) -> Result<Principal, BackendError> {
-        principal(&self.access).map_err(|why| BackendError::new(ErrorKind::Denied, why.message))
+        principal(&self.access).map_err(|why| BackendError::new(ErrorKind::Denied, why.to_string()))
     }
 
     fn denied(&self) -> BackendError {
@@ -339,16 +339,16 @@ impl DaemonState {
         &self,
         request: &ServeGateway,
         sink: Sink<'_, GatewayUrls>,
-    ) -> Result<ServerStopped, Failure> {
+    ) -> Result<ServerStopped> {
         let listen: SocketAddr = request.listen.parse().map_err(|error| {
-            let text = format!("--listen {}: {error}; expected ADDRESS:PORT", request.listen);
-            Failure::new(ErrorCode::Usage, text)
+            usage(format!("--listen {}: {error}; expected ADDRESS:PORT", request.listen))
         })?;
         let before = self.gateways.fetch_add(1, Ordering::AcqRel);
         let _slot = super::follow::SlotGuard(&self.gateways);
         if before >= MAX_GATEWAYS {
-            let text = format!("{MAX_GATEWAYS} gateways are already running; stop one of them");
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(busy(format!(
+                "{MAX_GATEWAYS} gateways are already running; stop one of them"
+            )));
         }
         let volume = self.volume().map(|_| self.volume_ref())?;
         let access = if request.all { Access::All } else { Access::Others };
@@ -382,7 +382,7 @@ impl DaemonState {
                 ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,
                 _ => ErrorCode::Failed,
             };
-            Failure::new(code, error.message)
+            Error::new(code, error.message)
         })?;
         let ended = self.volume.lock().is_none().then(|| "the volume was unmounted".into());
         Ok(ServerStopped { ended })

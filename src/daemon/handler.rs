@@ -15,13 +15,13 @@ use crate::admin::files::access::may_reach;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::metadata::EventKind;
 use crate::protocol::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure, PathError, failed};
 use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::operations::daemon::{ServeGateway, ServeHttp};
 use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request};
+use crate::types::error::{Failure, PathError, Result, busy, failed};
 use crate::types::{Ino, printable_path};
 use crate::volume::lookup::vfs_failure;
 use crate::volume::{Volume, record_event};
@@ -37,28 +37,21 @@ impl DaemonState {
     ///
     /// # Errors
     /// Fails on a follower that has nobody to forward `what` to.
-    fn forwarder(&self, what: &str) -> Result<Option<&Arc<Node>>, Failure> {
+    fn forwarder(&self, what: &str) -> Result<Option<&Arc<Node>>> {
         let volume = self.volume()?;
         let is_passive = volume.follower.is_some() || volume.vfs.base.access.is_frozen();
         match self.node() {
             Some(node) if is_passive || node.leading_epoch().is_none() => Ok(Some(node)),
             None if is_passive => {
-                let mut failure = PathError::ReadOnly
-                    .failure(&format!("{} on a follower", what.replace('_', " ")));
-                failure.message.push_str("\nhint: run this on the machine that writes");
-                Err(failure)
+                let what = format!("{} on a follower", what.replace('_', " "));
+                Err(PathError::ReadOnly.at(&what).with_hint("run this on the machine that writes"))
             }
             _ => Ok(None),
         }
     }
 
     /// Runs a request here, or on the leader of the cluster.
-    fn route(
-        &self,
-        message: &Message,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
+    fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         let placement = placement(message);
         let forwarder = match placement {
             Placement::Here => None,
@@ -68,11 +61,10 @@ impl DaemonState {
         let Some(node) = forwarder else { return self.call_here(message, client, progress) };
         if placement == Placement::OnlyOnLeader {
             let leader = node.leader_name().map(|name| format!(", which is node \"{name}\""));
-            let text = format!(
+            return Err(busy(format!(
                 "this command uses this machine's files, so run it on the leader{}",
                 leader.unwrap_or_default()
-            );
-            return Err(Failure::new(ErrorCode::Busy, text));
+            )));
         }
         let response = node.forward(message)?;
         if placement == Placement::Leader {
@@ -88,7 +80,7 @@ impl DaemonState {
         }
     }
 
-    pub(super) fn await_latest(&self) -> Result<(), Failure> {
+    pub(super) fn await_latest(&self) -> Result<()> {
         let start = Instant::now();
         loop {
             let volume = self.volume()?;
@@ -101,20 +93,21 @@ impl DaemonState {
             let cause = match is_current {
                 Ok(true) => return Ok(()),
                 Ok(false) => "the writer is changing".to_owned(),
-                Err(failure) => failure.message,
+                Err(failure) => failure.to_string(),
             };
             if start.elapsed() >= CATCH_UP_TIMEOUT
                 || self.stop_signal.triggered.wait(CATCH_UP_RETRY)
             {
-                let text = format!("cannot confirm that this mount has the latest state: {cause}");
-                return Err(Failure::new(ErrorCode::Busy, text));
+                return Err(busy(format!(
+                    "cannot confirm that this mount has the latest state: {cause}"
+                )));
             }
         }
     }
 
     /// In a cluster, waits until the backends have the changes to the tree, so that a failover keeps
     /// them.
-    fn replicate_tree(&self, volume: &Volume) -> Result<(), Failure> {
+    fn replicate_tree(&self, volume: &Volume) -> Result<()> {
         let sync = |_| volume.vfs.sync_directory(Ino::ROOT);
         self.node()
             .map_or(Ok(()), sync)
@@ -127,7 +120,7 @@ impl DaemonState {
         message: &Message,
         client: i32,
         progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value> {
         let response = self.execute(message, client, progress);
         if message.name() != GetStatus::NAME {
             self.completed_commands.fetch_add(1, Ordering::Release);
@@ -144,7 +137,7 @@ impl DaemonState {
         response
     }
 
-    pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>, Failure> {
+    pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>> {
         let (volume, UploadTarget { path, expected, access, is_archive }) =
             (self.volume()?, target);
         if *is_archive {
@@ -154,14 +147,14 @@ impl DaemonState {
         FileUpload::begin(volume, Arc::clone(&self.name_editor), (path, access), expected.clone())
     }
 
-    pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<(), Failure> {
+    pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<()> {
         let volume = self.volume()?;
         may_reach(&volume, &target.access, &target.path)?;
         remove(&volume, &self.name_editor, (&target.path, &target.access), &target.expected)?;
         self.replicate_tree(&volume)
     }
 
-    fn route_upload(&self, target: UploadTarget) -> Result<Box<dyn Upload>, Failure> {
+    fn route_upload(&self, target: UploadTarget) -> Result<Box<dyn Upload>> {
         let Some(node) = self.forwarder(&printable_path(&target.path))? else {
             return self.upload_here(&target);
         };
@@ -179,15 +172,10 @@ impl Handler for DaemonState {
         client: i32,
         progress: Progress<'_>,
     ) -> Result<Value, Failure> {
-        self.call(&command.into_message()?, client, progress)
+        Ok(self.call(&command.into_message()?, client, progress)?)
     }
 
-    fn call(
-        &self,
-        message: &Message,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
+    fn call(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         if let Some(user) = message.user() {
             let run = || self.call(&message.clone().with_user(None), client, progress);
             return as_user::execute(self.volume()?.as_ref(), user, message, run);
@@ -206,17 +194,18 @@ impl Handler for DaemonState {
         command: &Command,
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value, Failure>> {
-        match command.clone().into_message() {
-            Ok(message) => self.call_stream(&message, item),
-            Err(failure) => Some(Err(failure)),
-        }
+        let result = match command.clone().into_message() {
+            Ok(message) => self.call_stream(&message, item)?,
+            Err(error) => Err(error),
+        };
+        Some(result.map_err(Failure::from))
     }
 
     fn call_stream(
         &self,
         message: &Message,
         item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
+    ) -> Option<Result<Value>> {
         // Streams run with the owner's permissions, so they are closed to a restricted request.
         if message.user().is_some() {
             return None;
@@ -247,20 +236,25 @@ impl Handler for DaemonState {
         access: &Access,
     ) -> Result<Box<dyn Upload>, Failure> {
         let (path, access) = (path.to_vec(), access.clone());
-        self.route_upload(UploadTarget { path, expected, access, is_archive: false })
+        Ok(self.route_upload(UploadTarget { path, expected, access, is_archive: false })?)
     }
 
     fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
         let (expected, access) = (Expected::Nothing, Access::All);
-        self.route_upload(UploadTarget { path: path.to_vec(), expected, access, is_archive: true })
+        Ok(self.route_upload(UploadTarget {
+            path: path.to_vec(),
+            expected,
+            access,
+            is_archive: true,
+        })?)
     }
 
     fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
         let (expected, access) = (expected.clone(), access.clone());
         let target = UploadTarget { path: path.to_vec(), expected, access, is_archive: false };
         match self.forwarder(&printable_path(path))? {
-            Some(node) => node.forward_removal(target).map(|()| self.show_own_change()),
-            None => self.remove_here(&target),
+            Some(node) => Ok(node.forward_removal(target).map(|()| self.show_own_change())?),
+            None => Ok(self.remove_here(&target)?),
         }
     }
 

@@ -17,12 +17,12 @@ use crate::node::{self, Serve, serve_routes};
 use crate::protocol::auth::{
     CreateToken, CreatedToken, DelegateToken, RevokeToken, RevokedToken, TokenSummary, Tokens,
 };
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Handler;
 use crate::protocol::operations::daemon::{DashboardUrl, ServerStopped, SignInUrl};
 use crate::protocol::request::Sink;
 use crate::runtime::{Shutdown, User, Worker};
 use crate::types::Timestamp;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::volume::{Volume, record_event};
 
 /// How long to wait for a listen address that is in use.
@@ -32,12 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum lifetime of a token. It keeps the expiry within the years that RFC 3339 can express.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_hours(24 * 365 * 5000);
 
-fn usage(text: impl Into<String>) -> Failure {
-    Failure::new(ErrorCode::Usage, text)
-}
-
 /// Rejects a non-loopback address unless a token exists and either TLS or `http.insecure` is set.
-fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<(), Failure> {
+fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<()> {
     if listen.ip().is_loopback() {
         return Ok(());
     }
@@ -87,7 +83,7 @@ pub(super) fn start(
     daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
     listen: Option<SocketAddr>,
-) -> Result<Option<JoinHandle<()>>, Failure> {
+) -> Result<Option<JoinHandle<()>>> {
     let config = &volume.config.http;
     let Some(listen) = listen.map_or_else(|| config.address().map_err(usage), |at| Ok(Some(at)))?
     else {
@@ -105,7 +101,7 @@ fn listen_at(
     volume: &Arc<Volume>,
     listen: SocketAddr,
     ended: &Shutdown,
-) -> Result<(JoinHandle<()>, String), Failure> {
+) -> Result<(JoinHandle<()>, String)> {
     let config = &volume.config.http;
     let serve = Serve { listen, tls: config.tls(), tokens: None, insecure: config.insecure };
     check(listen, &serve, &daemon_state.auth)?;
@@ -172,7 +168,7 @@ impl DaemonState {
         volume: &Volume,
         CreateToken { name, role, lasts_s, user }: CreateToken,
         limit: Option<Timestamp>,
-    ) -> Result<CreatedToken, Failure> {
+    ) -> Result<CreatedToken> {
         if let Some(user) = &user {
             User::find(user).map_err(usage)?;
         }
@@ -187,7 +183,7 @@ impl DaemonState {
                  omit `lasts`",
                 time(limit)
             );
-            return Err(Failure::new(ErrorCode::Denied, text));
+            return Err(Error::new(ErrorCode::Denied, text));
         }
         let (token, secret) = self.auth.create_until(&name, role, expires, user)?;
         record_event(volume, EventKind::TokenCreated, &name, role.as_str());
@@ -198,15 +194,15 @@ impl DaemonState {
         &self,
         volume: &Volume,
         DelegateToken { token, creator }: DelegateToken,
-    ) -> Result<CreatedToken, Failure> {
+    ) -> Result<CreatedToken> {
         let Some(creator) = creator else { return self.create_token(volume, token, None) };
         let Some(own) = self.auth.tokens()?.into_iter().find(|own| own.name == creator) else {
-            return Err(Failure::new(ErrorCode::Denied, format!("token `{creator}` was revoked")));
+            return Err(Error::new(ErrorCode::Denied, format!("token `{creator}` was revoked")));
         };
         self.create_token(volume, token, own.expires)
     }
 
-    pub(super) fn list_tokens(&self) -> Result<Tokens, Failure> {
+    pub(super) fn list_tokens(&self) -> Result<Tokens> {
         Ok(Tokens { tokens: self.auth.tokens()?.iter().map(summarize).collect() })
     }
 
@@ -214,7 +210,7 @@ impl DaemonState {
         &self,
         volume: &Volume,
         RevokeToken { name }: RevokeToken,
-    ) -> Result<RevokedToken, Failure> {
+    ) -> Result<RevokedToken> {
         self.auth.revoke(&name)?;
         record_event(volume, EventKind::TokenRevoked, &name, "");
         Ok(RevokedToken { name })
@@ -226,15 +222,16 @@ impl DaemonState {
         &self,
         listen: SocketAddr,
         sink: Sink<'_, DashboardUrl>,
-    ) -> Result<ServerStopped, Failure> {
+    ) -> Result<ServerStopped> {
         let daemon_state =
             self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
         let ended = Shutdown::default();
         let thread = {
             let (volume, mut known) = (self.volume()?, self.url.lock());
             if let Some(url) = &*known {
-                let text = format!("the dashboard is already served at {url}; run `cairn open`");
-                return Err(Failure::new(ErrorCode::Busy, text));
+                return Err(busy(format!(
+                    "the dashboard is already served at {url}; run `cairn open`"
+                )));
             }
             let (thread, url) = listen_at(&daemon_state, &volume, listen, &ended)?;
             sink(Some(DashboardUrl { url: url.clone() }));
@@ -258,7 +255,7 @@ impl DaemonState {
     }
 
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
-    pub(super) fn sign_in_url(&self) -> Result<SignInUrl, Failure> {
+    pub(super) fn sign_in_url(&self) -> Result<SignInUrl> {
         let url = self.url.lock().clone().ok_or_else(|| {
             usage(
                 "the dashboard is not running; run `cairn serve --http 127.0.0.1:7182`, or mount \

@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::state::DaemonState;
 use super::stop_signal::StopSignal;
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Handler, Progress};
 use crate::protocol::released::command::Command;
 use crate::protocol::request::Message;
+use crate::types::error::{Failure, Result};
 use crate::volume::Volume;
 
 /// A command handler for a volume that this process has opened itself.
@@ -47,12 +47,7 @@ impl Handler for Offline {
         self.daemon_state.handle(command, client, progress)
     }
 
-    fn call(
-        &self,
-        message: &Message,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
+    fn call(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         self.daemon_state.call(message, client, progress)
     }
 
@@ -60,7 +55,7 @@ impl Handler for Offline {
         &self,
         message: &Message,
         item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
+    ) -> Option<Result<Value>> {
         self.daemon_state.call_stream(message, item)
     }
 

@@ -29,13 +29,13 @@ use crate::admin::files::upload::resolve_entry;
 use crate::admin::pin::select::find_pin;
 use crate::backends::{Retriever, retriever};
 use crate::metadata::MetadataError;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
     PinRequests, RequestFilter, RequestState, WantedPin,
 };
 use crate::replication::Patience;
 use crate::runtime::{Bridge, Worker, replace_file};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::input::cid::parse_cid;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
@@ -95,15 +95,11 @@ pub(crate) struct PinRequestQueue {
     addresses: Mutex<Option<(Instant, Vec<String>)>>,
 }
 
-fn usage(text: impl Into<String>) -> Failure {
-    Failure::new(ErrorCode::Usage, text)
+fn not_found(id: &str) -> Error {
+    Error::new(ErrorCode::NotFound, format!("pin request {} not found", id.escape_debug()))
 }
 
-fn not_found(id: &str) -> Failure {
-    Failure::new(ErrorCode::NotFound, format!("pin request {} not found", id.escape_debug()))
-}
-
-fn read(path: &Path) -> Result<Vec<StoredRequest>, Failure> {
+fn read(path: &Path) -> Result<Vec<StoredRequest>> {
     #[derive(Deserialize)]
     struct Head {
         format: u32,
@@ -117,12 +113,14 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>, Failure> {
             "{} is damaged ({error}); remove it. Pinned data remains in {FOLDER}/",
             path.display()
         );
-        Failure::new(ErrorCode::Damaged, text)
+        Error::new(ErrorCode::Damaged, text)
     };
     let Head { format } = serde_json::from_slice(&text).map_err(damaged)?;
     if format > FORMAT {
-        let text = format!("{} has unsupported format {format}; use a newer cairn", path.display());
-        return Err(failed(text));
+        return Err(failed(format!(
+            "{} has unsupported format {format}; use a newer cairn",
+            path.display()
+        )));
     }
     let RequestFile { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
     for request in &mut requests {
@@ -197,7 +195,7 @@ impl PinRequestQueue {
         }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T, Failure> {
+    fn with<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T> {
         let mut all = self.all.lock();
         if all.is_none() {
             *all = Some(read(&self.path)?);
@@ -206,10 +204,7 @@ impl PinRequestQueue {
     }
 
     /// Applies `work` to the requests atomically: both in memory and on disk, or not at all.
-    fn change<T>(
-        &self,
-        work: impl FnOnce(&mut Vec<StoredRequest>) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    fn change<T>(&self, work: impl FnOnce(&mut Vec<StoredRequest>) -> Result<T>) -> Result<T> {
         let mut all = self.all.lock();
         let mut requests = match all.take() {
             Some(requests) => requests,
@@ -226,7 +221,7 @@ impl PinRequestQueue {
         changed
     }
 
-    fn set(&self, id: &str, change: impl FnOnce(&mut StoredRequest)) -> Result<(), Failure> {
+    fn set(&self, id: &str, change: impl FnOnce(&mut StoredRequest)) -> Result<()> {
         self.change(|all| {
             let request = all.iter_mut().find(|request| request.id == id);
             request.map(change).ok_or_else(|| not_found(id))
@@ -234,7 +229,7 @@ impl PinRequestQueue {
     }
 
     /// Returns a client for the volume's first Kubo backend.
-    fn retriever(volume: &Volume) -> Result<Retriever, Failure> {
+    fn retriever(volume: &Volume) -> Result<Retriever> {
         for spec in volume.registry.specs() {
             if let Some(kubo) = retriever(&spec).map_err(failed)? {
                 return Ok(kubo);
@@ -305,7 +300,7 @@ impl PinRequestQueue {
         volume: &Volume,
         pins: Vec<WantedPin>,
         existing: &HashSet<String>,
-    ) -> Result<Vec<StoredRequest>, Failure> {
+    ) -> Result<Vec<StoredRequest>> {
         pins.iter().try_for_each(|pin| parse_cid(&pin.cid).map(drop)).map_err(usage)?;
         if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > MAX_NAME_BYTES) {
             return Err(usage(format!("a pin name must be at most {MAX_NAME_BYTES} bytes")));
@@ -313,7 +308,7 @@ impl PinRequestQueue {
         // Report a missing Kubo backend now instead of through a failed request.
         if let Some(missing) = pins.iter().find(|pin| !existing.contains(&pin.cid)) {
             Self::retriever(volume).map_err(|failure| {
-                Failure::new(failure.code, format!("{}: {failure}", missing.cid))
+                Error::new(failure.code, format!("{}: {failure}", missing.cid))
             })?;
         }
         let now = volume.clock.now().as_nanos();
@@ -329,10 +324,9 @@ impl PinRequestQueue {
                     continue;
                 }
                 if all.len() >= MAX_REQUESTS {
-                    let text = format!(
+                    return Err(busy(format!(
                         "the limit of {MAX_REQUESTS} pin requests has been reached; remove some first"
-                    );
-                    return Err(Failure::new(ErrorCode::Busy, text));
+                    )));
                 }
                 let request = StoredRequest {
                     id: Uuid::new_v4().to_string(),
@@ -351,12 +345,7 @@ impl PinRequestQueue {
         Ok(added)
     }
 
-    pub fn remove(
-        &self,
-        volume: &Volume,
-        name_editor: &NameEditor,
-        id: &str,
-    ) -> Result<(), Failure> {
+    pub fn remove(&self, volume: &Volume, name_editor: &NameEditor, id: &str) -> Result<()> {
         let request = self.change(|all| {
             let at =
                 all.iter().position(|request| request.id == id).ok_or_else(|| not_found(id))?;
@@ -374,7 +363,7 @@ impl PinRequestQueue {
         &self,
         volume: &Volume,
         ListPinRequests { filter }: &ListPinRequests,
-    ) -> Result<PinRequests, Failure> {
+    ) -> Result<PinRequests> {
         let mut found = self.with(|all| {
             let found = all.iter().filter(|request| request.matches(filter)).cloned();
             found.collect::<Vec<StoredRequest>>()
@@ -387,11 +376,7 @@ impl PinRequestQueue {
         Ok(PinRequests { count: (results.len() + current.count()) as u64, results })
     }
 
-    pub fn get(
-        &self,
-        volume: &Volume,
-        GetPinRequest { id }: &GetPinRequest,
-    ) -> Result<PinRequest, Failure> {
+    pub fn get(&self, volume: &Volume, GetPinRequest { id }: &GetPinRequest) -> Result<PinRequest> {
         let found = self.with(|all| all.iter().find(|stored| stored.id == *id).cloned())?;
         let found = found.ok_or_else(|| not_found(id))?;
         Ok(Self::to_response(volume, &found, &self.delegates(volume)))
@@ -403,7 +388,7 @@ impl PinRequestQueue {
         volume: &Volume,
         name_editor: &NameEditor,
         AddPinRequest { pin, replaces }: AddPinRequest,
-    ) -> Result<PinRequest, Failure> {
+    ) -> Result<PinRequest> {
         if let Some(id) = &replaces
             && !self.with(|all| all.iter().any(|stored| stored.id == *id))?
         {
@@ -423,10 +408,10 @@ impl PinRequestQueue {
         &self,
         volume: &Volume,
         AddPinRequests { cids }: AddPinRequests,
-    ) -> Result<PinRequests, Failure> {
+    ) -> Result<PinRequests> {
         let mut existing = HashSet::new();
         for cid in &cids {
-            match find_pin(volume, cid).map_err(Failure::from) {
+            match find_pin(volume, cid) {
                 Ok(_) => existing.extend([cid.clone()]),
                 Err(failure) if failure.code == ErrorCode::NotFound => {}
                 Err(failure) => return Err(failure),
@@ -440,7 +425,7 @@ impl PinRequestQueue {
     }
 
     /// Marks the oldest queued request as in progress and returns it.
-    fn next(&self) -> Result<Option<StoredRequest>, Failure> {
+    fn next(&self) -> Result<Option<StoredRequest>> {
         let waits = |request: &&StoredRequest| request.state == RequestState::Queued;
         let next =
             self.with(|all| all.iter().filter(waits).min_by_key(|one| one.created).cloned())?;
@@ -457,14 +442,14 @@ impl PinRequestQueue {
 
 /// Returns the path of a file that has `cid`, if one is found quickly. Fails with `NotFound` if no
 /// file has it.
-fn existing_path(volume: &Volume, cid: &str) -> Result<Option<String>, Failure> {
+fn existing_path(volume: &Volume, cid: &str) -> Result<Option<String>> {
     let (root, _) = find_pin(volume, cid)?;
     let path = volume.paths.paths([root]).map_err(failed)?.remove(&root);
     Ok(path.map(|path| path.trim_start_matches('/').to_owned()))
 }
 
 /// Returns the entry at `path`, if there is one.
-fn find_entry(volume: &Volume, path: &str) -> Result<Option<(EntryPath, FileKind)>, Failure> {
+fn find_entry(volume: &Volume, path: &str) -> Result<Option<(EntryPath, FileKind)>> {
     let entry = match resolve_entry(volume, path.as_bytes()) {
         // The parent directory is missing too.
         Err(failure) if failure.code == ErrorCode::NotFound => return Ok(None),
@@ -482,18 +467,18 @@ fn find_if_unchanged(
     volume: &Volume,
     request: &StoredRequest,
     path: &str,
-) -> Result<Option<(EntryPath, FileKind)>, Failure> {
+) -> Result<Option<(EntryPath, FileKind)>> {
     let Some(found) = find_entry(volume, path)? else { return Ok(None) };
     Ok(is_same_cid(&cid_at(volume, path)?, &request.pin.cid).then_some(found))
 }
 
 /// Returns the CID of the entry at `path`.
-fn cid_at(volume: &Volume, path: &str) -> Result<String, Failure> {
+fn cid_at(volume: &Volume, path: &str) -> Result<String> {
     Ok(describe_path(volume, path.as_bytes())?.cid)
 }
 
 /// Returns an unused path for the request, creating `pinned/` if necessary.
-fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String, Failure> {
+fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
     let folder = Name::new(FOLDER).map_err(failed)?;
     match volume.vfs.lookup(Ino::ROOT, &folder) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => {
@@ -515,7 +500,7 @@ fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String, Failure
 
 /// Downloads the DAG to a temporary CAR file. Returns `None` if the request is removed or the
 /// volume is unmounted first.
-fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<File>, Failure> {
+fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<File>> {
     // Release the volume, so that an unmount never waits for a peer.
     let (kubo, dir) = {
         let volume = daemon_state.volume()?;
@@ -544,10 +529,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
 }
 
 /// Fetches and imports the requested DAG. Returns its path, or `None` if it was cancelled.
-fn fetch_and_import(
-    daemon_state: &DaemonState,
-    request: &StoredRequest,
-) -> Result<Option<String>, Failure> {
+fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<String>> {
     if let Some(path) = &request.path
         && find_if_unchanged(&*daemon_state.volume()?, request, path)?.is_some()
     {
@@ -565,8 +547,7 @@ fn fetch_and_import(
         if let Some((entry, kind)) = find_entry(&volume, &path)? {
             daemon_state.name_editor.remove_all(&volume, &entry, kind)?;
         }
-        let text = format!("Kubo returned another DAG, whose CID is {cid}");
-        return Err(failed(text));
+        return Err(failed(format!("Kubo returned another DAG, whose CID is {cid}")));
     }
     // Missing replicas are created later and do not fail the request.
     if let Err(error) = sync(&volume, path.as_bytes(), Patience::FromStart, &mut |_| {}) {
@@ -575,7 +556,7 @@ fn fetch_and_import(
     Ok(Some(path))
 }
 
-fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<(), Failure> {
+fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
     let (requests, imported) = (&daemon_state.requests, fetch_and_import(daemon_state, request));
     // After an unmount, the next mount restarts the request.
     let Ok(volume) = daemon_state.volume() else { return Ok(()) };
@@ -597,7 +578,7 @@ fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<(), Fa
             tracing::warn!(cid = stored.pin.cid, %failure, "pin request failed");
             stored.state = RequestState::Failed;
             stored.path = None;
-            stored.details = failure.message;
+            stored.details = failure.to_string();
         }
     })
 }
@@ -651,7 +632,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let newer = dir.path().join("newer.json");
         fs::write(&newer, r#"{"format":2,"requests":[{}]}"#).unwrap();
-        assert!(read(&newer).is_err_and(|error| error.message.contains("newer cairn")));
+        assert!(read(&newer).is_err_and(|error| error.to_string().contains("newer cairn")));
     }
 
     #[test]

@@ -18,9 +18,9 @@ use super::{http, tail};
 use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Shutdown, Worker, failpoint, raise_descriptor_limit};
+use crate::types::error::{Error, Failure, Result, failed, usage};
 use crate::vfs::ActiveVfs;
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
@@ -78,7 +78,7 @@ impl Daemon {
         mode: &VolumeMode,
         start: &StartOptions,
         http: Option<SocketAddr>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         raise_descriptor_limit();
         if Identity::exists(dir) {
             check_folder(dir)?;
@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     /// Starts the control socket and the background workers.
-    fn start(&self, sharing: &Sharing) -> Result<(), Failure> {
+    fn start(&self, sharing: &Sharing) -> Result<()> {
         let volume = &self.state.volume()?;
         let handler = Arc::clone(&self.state) as Arc<dyn api::Handler>;
         api::serve(&volume.dir, handler).map_err(|error| {
@@ -130,17 +130,17 @@ impl Daemon {
     }
 
     /// Ends changes of the session, and returns the last one, marked as closing.
-    fn last_session(&self) -> Result<Arc<Volume>, Failure> {
+    fn last_session(&self) -> Result<Arc<Volume>> {
         self.cluster.iter().for_each(ClusterService::stop_elections);
         self.state.volume().inspect(|volume| volume.mark_closing())
     }
 
     /// Closes the volume after a failed start, so that its next owner need not wait. Returns
     /// `failure`.
-    fn abandon(self, failure: Failure) -> Failure {
+    fn abandon(self, failure: Error) -> Error {
         let volume = self.last_session();
         drop(self.state.volume.lock().take());
-        if let Err(error) = volume.and_then(|volume| wait_for_sole_owner(volume).close()) {
+        if let Err(error) = volume.and_then(|volume| Ok(wait_for_sole_owner(volume).close()?)) {
             tracing::error!(%error, "cannot close the volume after the failed start");
         }
         self.cluster.into_iter().for_each(ClusterService::end);
@@ -148,7 +148,7 @@ impl Daemon {
     }
 
     /// Drains the replication queue for a short time, then closes the volume.
-    fn end(self) -> Result<(), Failure> {
+    fn end(self) -> Result<()> {
         failpoint::reach("daemon.end.unmounted");
         let volume = self.last_session()?;
         let Self { state, cluster, http, at, .. } = self;
@@ -174,7 +174,7 @@ impl Daemon {
             tracing::error!("the HTTP server thread panicked");
         }
         drained?;
-        closed
+        Ok(closed?)
     }
 }
 
@@ -183,7 +183,12 @@ impl Daemon {
 /// # Errors
 /// Fails if the volume cannot be opened, mounted or closed.
 pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
-    serve_mount(request, &StartOptions::of(&request.mode), &Sharing::None, ServiceManager::None)
+    Ok(serve_mount(
+        request,
+        &StartOptions::of(&request.mode),
+        &Sharing::None,
+        ServiceManager::None,
+    )?)
 }
 
 /// Like [`run_mount`], for the `cairn` program: with a choice of how to treat other owners, and
@@ -192,7 +197,7 @@ pub(crate) fn run_mount_with(
     request: &MountRequest,
     start: &StartOptions,
     sharing: &Sharing,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let manager = if request.ready.is_none() {
         ServiceManager::FromEnvironment
     } else {
@@ -207,7 +212,7 @@ fn mount(
     request: &MountRequest,
     mode: &VolumeMode,
     sharing: &Sharing,
-) -> Result<fuse::Session, Failure> {
+) -> Result<fuse::Session> {
     let volume = daemon.state.volume()?;
     let is_shared = volume.follower.is_some() || matches!(sharing, Sharing::Cluster(_));
     let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared);
@@ -244,7 +249,7 @@ fn serve_mount(
     start: &StartOptions,
     sharing: &Sharing,
     manager: ServiceManager,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let mountpoint = Some(request.mountpoint.clone());
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
     let mut start = start.clone();
@@ -316,16 +321,16 @@ pub fn run_serve(
     let stop_signal = daemon.stop_signal.clone();
     on_signals(&*daemon.state.volume()?, move || stop_signal.begin());
     if let Err(failure) = daemon.start(&Sharing::None) {
-        return Err(daemon.abandon(failure));
+        return Err(daemon.abandon(failure).into());
     }
     ready(&daemon.at);
     daemon.stop_signal.wait();
-    daemon.end()
+    Ok(daemon.end()?)
 }
 
 /// Waits for the FUSE session to end. Returns `false` if open files keep it busy for too long after
 /// the stop signal.
-fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool, Failure> {
+fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool> {
     let gone = Shutdown::default();
     let (signal, woken) = (gone.clone(), stop_signal.triggered.clone());
     let wait = move || {

@@ -9,8 +9,8 @@ use super::state::DaemonState;
 use crate::admin::backup::locks::LockedTargets;
 use crate::admin::files::names::NameEditor;
 use crate::admin::schedule::scheduler::Scheduler;
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{ContentName, Peers};
+use crate::types::error::{Result, failed};
 use crate::vfs::ActiveVfs;
 use crate::volume::startup::{Intent, NodeOptions, StartOptions};
 use crate::volume::workers::hooks::Hooks;
@@ -24,10 +24,7 @@ use crate::volume::workers::{backend_gc, encryption, eviction, pack_maintenance}
 use crate::volume::{Volume, VolumeMode};
 
 /// Starts the workers, which end on the volume's shutdown signal.
-pub(super) fn start_workers(
-    volume: &Arc<Volume>,
-    mountpoint: Option<PathBuf>,
-) -> Result<(), Failure> {
+pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -> Result<()> {
     let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
     Monitor::start(volume).map_err(no_thread)?;
     super::log_file::start_rotation(volume).map_err(no_thread)?;
@@ -83,7 +80,7 @@ impl Sessions {
         old: &Volume,
         options: NodeOptions,
         peers: Arc<dyn Peers>,
-    ) -> Result<Arc<Volume>, Failure> {
+    ) -> Result<Arc<Volume>> {
         let active = self.active.lock().clone().ok_or_else(|| failed("the mount has ended"))?;
         old.quiesce();
         let intent = if options.epoch.is_some() { Intent::TakeOver } else { Intent::Inspect };

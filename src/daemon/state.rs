@@ -12,7 +12,7 @@ use super::stop_signal::StopSignal;
 use crate::admin::files::names::NameEditor;
 use crate::admin::sql::SqlRunner;
 use crate::api::Auth;
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::types::error::{Result, busy};
 use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
@@ -95,7 +95,7 @@ impl DaemonState {
     ///
     /// # Errors
     /// `Busy` once an unmount has begun.
-    pub fn volume(&self) -> Result<Arc<Volume>, Failure> {
-        self.volume.lock().clone().ok_or_else(|| Failure::new(ErrorCode::Busy, UNMOUNTING))
+    pub fn volume(&self) -> Result<Arc<Volume>> {
+        self.volume.lock().clone().ok_or_else(|| busy(UNMOUNTING))
     }
 }

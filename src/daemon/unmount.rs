@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::fuse;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
 use crate::replication::{BackendState, cause_and_hint};
 use crate::runtime::{UseKind, uses_below};
+use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, Suggestion, counted, printable};
 use crate::volume::Volume;
@@ -42,7 +42,7 @@ struct Pending {
 }
 
 impl Pending {
-    fn of(volume: &Volume) -> Result<Self, Failure> {
+    fn of(volume: &Volume) -> Result<Self> {
         let contents = volume.replicator.progress().pending;
         let files = if contents == 0 { Vec::new() } else { pending_paths(volume)? };
         Ok(Self {
@@ -63,7 +63,7 @@ impl Pending {
 }
 
 /// Returns up to three distinct errors from the head of the queue.
-fn queue_errors(volume: &Volume) -> Result<Vec<String>, Failure> {
+fn queue_errors(volume: &Volume) -> Result<Vec<String>> {
     let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES).map_err(failed)?;
     let mut why: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
     why.retain(|reason| !reason.is_empty());
@@ -108,7 +108,7 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
 
 /// Returns the paths of some queued files. Pins have no back references to files, so this searches
 /// the tree for a bounded time.
-fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
+fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS).map_err(failed)?;
     let roots: HashSet<Cid> = rows.into_iter().map(|(root, _)| root).collect();
     let (start, mut seen, mut found) = (Instant::now(), 0, Vec::new());
@@ -150,12 +150,12 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
 }
 
 /// Explains a refused unmount by the processes that use the mount, as far as they are visible.
-fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Failure {
+fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Error {
     let mut seen = HashSet::new();
     let mut uses = uses_below(mountpoint);
     uses.retain(|one| !matches!(one.kind, UseKind::Watching) && seen.insert(one.pid));
     if uses.is_empty() {
-        return Failure::new(ErrorCode::Busy, error.to_string());
+        return Error::new(ErrorCode::Busy, error.to_string());
     }
     let mut lines = vec![format!("{} is busy:", printable(&mountpoint.to_string_lossy()))];
     lines.extend(uses.iter().take(MAX_LISTED_PROCESSES).map(|one| format!("  {one}")));
@@ -166,7 +166,7 @@ fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Failure
         "hint: close those files and leave those directories, then run {}",
         Suggestion::cairn("umount").on(&volume.dir)
     ));
-    Failure::new(ErrorCode::Busy, lines.join("\n"))
+    Error::new(ErrorCode::Busy, lines.join("\n"))
 }
 
 /// Drains the replication queue, then unmounts the volume if it is mounted. Without `force`, fails
@@ -176,7 +176,7 @@ pub(super) fn umount(
     mountpoint: Option<&Path>,
     &Unmount { force, timeout_s }: &Unmount,
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Unmounted, Failure> {
+) -> Result<Unmounted> {
     let start = volume.replicator.progress().pending;
     let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
     // The stall timer starts at the first report, after open files have been committed.
@@ -223,7 +223,7 @@ pub(super) fn umount(
                 reasons(&pending.backends, &pending.why),
                 pending.files_suffix(),
             );
-            return Err(Failure::new(ErrorCode::Degraded, text));
+            return Err(Error::new(ErrorCode::Degraded, text));
         }
         Err(failure) => {
             let files = counted(volume.vfs.dirty_files(), "modified file", "modified files");
@@ -233,7 +233,7 @@ pub(super) fn umount(
                      unmount with --force, which discards unsynced data",
                     failure.message
                 );
-                return Err(Failure::new(failure.code, text));
+                return Err(Error::new(failure.code, text));
             }
             commit_warning = Some(format!("{files} could not be committed: {}. ", failure.message));
         }
@@ -277,13 +277,13 @@ pub(super) fn remount(
     volume: &Volume,
     mounted: bool,
     &Remount { read_only, access_times }: &Remount,
-) -> Result<(), Failure> {
+) -> Result<()> {
     if !mounted {
-        return Err(Failure::new(ErrorCode::Usage, "the volume is not mounted"));
+        return Err(usage("the volume is not mounted"));
     }
     if !read_only && volume.vfs.is_read_only() {
         let text = "the volume was mounted read-only; unmount it and mount it again to write";
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(text));
     }
     let access_times = if read_only { AccessTimes::None } else { access_times };
     volume.vfs.set_access_times(access_times);

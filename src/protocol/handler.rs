@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::failure::{ErrorCode, Failure};
 use super::released::adapter::to_command;
 use super::released::command::Command;
 use super::request::Message;
 use crate::protocol::auth::Access;
+use crate::types::error::{Error, Failure, Result, usage};
 use crate::types::printable_path;
 
 /// The progress of a long-running operation.
@@ -61,9 +61,8 @@ pub struct Written {
     pub is_new: bool,
 }
 
-fn unchanged(path: &[u8], _: &Expected) -> Failure {
-    let text = format!("{}: this handler does not support changing files", printable_path(path));
-    Failure::new(ErrorCode::Usage, text)
+fn unchanged(path: &[u8], _: &Expected) -> Error {
+    usage(format!("{}: this handler does not support changing files", printable_path(path)))
 }
 
 /// Change counters: completed commands, metadata commits, and uncommitted data changes.
@@ -75,7 +74,7 @@ pub trait Handler: Send + Sync + 'static {
     /// are opened through `/proc`.
     ///
     /// # Errors
-    /// Returns the command's [`Failure`].
+    /// Returns the command's [`Error`].
     fn handle(
         &self,
         command: Command,
@@ -87,14 +86,14 @@ pub trait Handler: Send + Sync + 'static {
     /// passes it to [`Handler::handle`].
     ///
     /// # Errors
-    /// Returns the operation's [`Failure`], or `Usage` for an unknown operation.
+    /// Returns the operation's [`Error`], or `Usage` for an unknown operation.
     fn call(
         &self,
         message: &Message,
         client: i32,
         progress: &mut dyn FnMut(ProgressReport),
-    ) -> Result<Value, Failure> {
-        self.handle(to_command(message)?, client, progress)
+    ) -> Result<Value> {
+        Ok(self.handle(to_command(message)?, client, progress)?)
     }
 
     /// Like [`Handler::stream`], for a request of any operation.
@@ -102,8 +101,8 @@ pub trait Handler: Send + Sync + 'static {
         &self,
         message: &Message,
         item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        self.stream(&to_command(message).ok()?, item)
+    ) -> Option<Result<Value>> {
+        Some(self.stream(&to_command(message).ok()?, item)?.map_err(Error::from))
     }
 
     /// Returns counters that stay equal until a client changes something, by a command or through
@@ -136,7 +135,7 @@ pub trait Handler: Send + Sync + 'static {
         expected: Expected,
         _: &Access,
     ) -> Result<Box<dyn Upload>, Failure> {
-        Err(unchanged(path, &expected))
+        Err(unchanged(path, &expected).into())
     }
 
     /// Starts the upload of a CAR archive, to be imported at a path that does not exist.
@@ -152,7 +151,7 @@ pub trait Handler: Send + Sync + 'static {
     /// # Errors
     /// The errors of [`Handler::upload`], and `Busy` if the directory is not empty.
     fn remove(&self, path: &[u8], expected: &Expected, _: &Access) -> Result<(), Failure> {
-        Err(unchanged(path, expected))
+        Err(unchanged(path, expected).into())
     }
 
     /// Records an audit entry for a change requested over HTTP: the caller, the request and its

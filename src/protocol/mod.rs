@@ -6,7 +6,6 @@
 //! that crosses it. This layer does not open volumes.
 
 pub(crate) mod auth;
-pub(crate) mod failure;
 pub(crate) mod handler;
 pub(crate) mod operations;
 pub(crate) mod released;

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::failure::{ErrorCode, Failure, failed, usage};
+use crate::types::error::{Error, Result, failed, usage};
 
 /// The arguments of one operation. Paths are byte strings relative to the volume root.
 pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
@@ -23,7 +23,7 @@ pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
     ///
     /// # Errors
     /// `Usage` with the cause.
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         Ok(())
     }
 
@@ -87,7 +87,7 @@ fn nesting_key(group: &str) -> Option<&'static str> {
     NESTED.iter().find(|(name, _)| *name == group).map(|(_, key)| *key)
 }
 
-fn undecodable(cause: impl std::fmt::Display) -> Failure {
+fn undecodable(cause: impl std::fmt::Display) -> Error {
     usage(format!("cannot decode the request: {cause}"))
 }
 
@@ -103,7 +103,7 @@ pub struct Message {
 
 impl Message {
     /// Encodes a request. Fails if it holds a host path that is not UTF-8.
-    pub(crate) fn new<R: Request>(request: &R) -> Result<Self, Failure> {
+    pub(crate) fn new<R: Request>(request: &R) -> Result<Self> {
         let Value::Object(fields) = encode(request)? else {
             return Err(failed(format!("the request `{}` is not a struct", R::NAME)));
         };
@@ -112,8 +112,8 @@ impl Message {
     }
 
     /// Parses the JSON form that [`Message::to_wire`] writes.
-    pub(crate) fn from_wire(value: Value) -> Result<Self, Failure> {
-        fn take_verb(value: Option<Value>) -> Result<(String, Map<String, Value>), Failure> {
+    pub(crate) fn from_wire(value: Value) -> Result<Self> {
+        fn take_verb(value: Option<Value>) -> Result<(String, Map<String, Value>)> {
             if let Some(Value::Object(mut fields)) = value
                 && let Some(Value::String(verb)) = fields.remove("verb")
             {
@@ -167,26 +167,26 @@ impl Message {
     }
 
     /// Decodes and validates the request.
-    pub(crate) fn decode<R: Request>(&self) -> Result<R, Failure> {
+    pub(crate) fn decode<R: Request>(&self) -> Result<R> {
         let request = R::deserialize(&self.fields).map_err(undecodable)?;
         request.validate()?;
         Ok(request)
     }
 
     /// Decodes and validates the request, passes it to `run` and encodes the response.
-    pub(crate) fn serve<R: Request, E: Into<Failure>>(
+    pub(crate) fn serve<R: Request>(
         &self,
-        run: impl FnOnce(R) -> Result<R::Response, E>,
-    ) -> Result<Value, Failure> {
-        encode(&run(self.decode()?).map_err(Into::into)?)
+        run: impl FnOnce(R) -> Result<R::Response>,
+    ) -> Result<Value> {
+        encode(&run(self.decode()?)?)
     }
 
     /// Like [`Message::serve`], and also encodes each item for `sink`.
     pub(crate) fn serve_stream<R: StreamRequest>(
         &self,
         sink: Sink<'_, Value>,
-        run: impl FnOnce(R, Sink<'_, R::Item>) -> Result<R::Response, Failure>,
-    ) -> Result<Value, Failure> {
+        run: impl FnOnce(R, Sink<'_, R::Item>) -> Result<R::Response>,
+    ) -> Result<Value> {
         let mut failure = None;
         let response =
             run(self.decode()?, &mut |item| match item.as_ref().map(encode).transpose() {
@@ -200,7 +200,7 @@ impl Message {
     }
 
     /// Returns the failure for an operation that this version does not have.
-    pub(crate) fn unknown(&self) -> Failure {
+    pub(crate) fn unknown(&self) -> Error {
         undecodable(format_args!(
             "unknown operation `{}`; is the daemon older than this client?",
             self.name
@@ -210,29 +210,28 @@ impl Message {
 
 /// A typed request, or a [`Message`] where the operation is chosen at run time.
 pub(crate) trait IntoMessage: Send {
-    fn into_message(self) -> Result<Message, Failure>;
+    fn into_message(self) -> Result<Message>;
 }
 
 impl<R: Request> IntoMessage for R {
-    fn into_message(self) -> Result<Message, Failure> {
+    fn into_message(self) -> Result<Message> {
         Message::new(&self)
     }
 }
 
 impl IntoMessage for Message {
-    fn into_message(self) -> Result<Message, Failure> {
+    fn into_message(self) -> Result<Message> {
         Ok(self)
     }
 }
 
 /// Encodes a request, a response or a stream item.
-pub(crate) fn encode(value: &impl Serialize) -> Result<Value, Failure> {
+pub(crate) fn encode(value: &impl Serialize) -> Result<Value> {
     serde_json::to_value(value).map_err(failed)
 }
 
 /// Decodes a response or a stream item.
-pub(crate) fn decode<T: DeserializeOwned>(value: Value) -> Result<T, Failure> {
-    serde_json::from_value(value).map_err(|error| {
-        Failure::new(ErrorCode::Failed, format!("cannot decode the daemon's response: {error}"))
-    })
+pub(crate) fn decode<T: DeserializeOwned>(value: Value) -> Result<T> {
+    serde_json::from_value(value)
+        .map_err(|error| failed(format!("cannot decode the daemon's response: {error}")))
 }

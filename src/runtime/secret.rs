@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::key_file;
 use super::worker::Worker;
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 use crate::types::input::encoding::decode_text;
 
 /// Maximum length of a secret, in bytes.
@@ -79,8 +80,9 @@ impl SecretSource {
 
     /// Reads a single token or `basic:USER:PASSWORD`, without the quotes, comments, variable name
     /// or role around it. May block.
-    pub(crate) fn read_token(&self) -> Result<Secret, String> {
-        key_file::token(self.read()?.expose()).map_err(|error| format!("{self}{error}"))
+    pub(crate) fn read_token(&self) -> Result<Secret> {
+        key_file::token(self.read().map_err(usage)?.expose())
+            .map_err(|error| usage(format!("{self}{error}")))
     }
 }
 
@@ -105,35 +107,37 @@ impl fmt::Display for SecretSource {
     }
 }
 
-fn read_from_file(path: &Path) -> Result<String, String> {
+fn read_from_file(path: &Path) -> Result<String> {
     let shown = path.display();
-    let fail = |error: std::io::Error| format!("{shown}: {error}");
+    let fail = |error: std::io::Error| usage(format!("{shown}: {error}"));
     let file = std::fs::File::open(path).map_err(fail)?;
     let metadata = file.metadata().map_err(fail)?;
     if !metadata.is_file() {
-        return Err(format!("{shown} is not a file"));
+        return Err(usage(format!("{shown} is not a file")));
     }
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(format!("{shown} has mode {mode:03o}: others can read it; chmod 600 {shown}"));
+        return Err(usage(format!(
+            "{shown} has mode {mode:03o}: others can read it; chmod 600 {shown}"
+        )));
     }
     let owner = metadata.uid();
     if owner != 0 && owner != rustix::process::geteuid().as_raw() {
-        return Err(format!(
+        return Err(usage(format!(
             "{shown} is owned by user {owner}, who can modify it; change its \
              owner with chown"
-        ));
+        )));
     }
     if metadata.len() > MAX_SECRET_BYTES {
-        return Err(format!("{shown} is too large for a key file"));
+        return Err(usage(format!("{shown} is too large for a key file")));
     }
     let mut bytes = Vec::new();
     file.take(MAX_SECRET_BYTES).read_to_end(&mut bytes).map_err(fail)?;
-    decode_text(&bytes).map_err(|cause| format!("{shown}: {cause}"))
+    decode_text(&bytes).map_err(|cause| usage(format!("{shown}: {cause}")))
 }
 
-fn read_from_command(text: &str) -> Result<String, String> {
-    let fail = |error: std::io::Error| format!("cannot run `{text}`: {error}");
+fn read_from_command(text: &str) -> Result<String> {
+    let fail = |error: std::io::Error| usage(format!("cannot run `{text}`: {error}"));
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     // Use a new process group, so that its children can be killed with it.
@@ -158,19 +162,19 @@ fn read_from_command(text: &str) -> Result<String, String> {
     let status = child.wait().map_err(fail)?;
     let bytes = read
         .map_err(|_| {
-            format!(
+            usage(format!(
                 "`{text}` printed nothing within {COMMAND_TIMEOUT:?}; check whether it \
                  prompts for input"
-            )
+            ))
         })?
         .map_err(fail)?;
     if bytes.len() as u64 > MAX_SECRET_BYTES {
-        return Err(format!("`{text}` printed too much for a key"));
+        return Err(usage(format!("`{text}` printed too much for a key")));
     }
     if !status.success() {
-        return Err(format!("`{text}` failed ({status}): run it by hand to see why"));
+        return Err(usage(format!("`{text}` failed ({status}): run it by hand to see why")));
     }
-    decode_text(&bytes).map_err(|_| format!("`{text}` printed invalid UTF-8"))
+    decode_text(&bytes).map_err(|_| usage(format!("`{text}` printed invalid UTF-8")))
 }
 
 #[cfg(test)]

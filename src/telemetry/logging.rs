@@ -14,6 +14,8 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::types::error::{Result, usage};
+
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -53,13 +55,13 @@ const QUIET: &str = "reqsign_core=warn,reqsign_aws_core=warn,reqsign_aws_v4=warn
 /// Validates a level or a filter, and returns it with the standard level names.
 ///
 /// `EnvFilter` takes any unknown word for a module name, so `warning` would silence the log.
-pub(crate) fn parse_log_filter(text: &str) -> Result<String, String> {
+pub(crate) fn parse_log_filter(text: &str) -> Result<String> {
     let text = text.trim();
     let invalid = |word: &str| {
-        format!(
+        usage(format!(
             "`{word}` is not a log level: use error, warn, info, debug, trace or off, or a filter \
              such as info,cairnfs::backends=debug"
-        )
+        ))
     };
     let level = |word: &str| match word.trim().to_ascii_lowercase().as_str() {
         "warning" => Some("warn".to_owned()),
@@ -147,7 +149,10 @@ mod tests {
             assert_eq!(parse_log_filter(typed).unwrap(), filter);
         }
         for typed in ["verbose", "inf", "info,degub"] {
-            assert!(parse_log_filter(typed).unwrap_err().contains("not a log level"), "{typed}");
+            assert!(
+                parse_log_filter(typed).unwrap_err().to_string().contains("not a log level"),
+                "{typed}"
+            );
         }
     }
 

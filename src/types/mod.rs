@@ -8,6 +8,7 @@ mod backoff;
 mod block;
 mod checksum;
 pub mod cid;
+pub(crate) mod error;
 pub(crate) mod hash;
 mod ids;
 mod inode;

@@ -6,6 +6,7 @@ use ::cid::CidGeneric;
 use serde::{Deserialize, Serialize};
 
 use super::cid::{self, Cid};
+use super::error::{Result, usage};
 
 /// Kubo's limit on the block inside an identity CID.
 const MAX_INLINE_BYTES: usize = 128;
@@ -20,8 +21,8 @@ pub(crate) struct WideCid(CidGeneric<MAX_INLINE_BYTES>);
 
 impl WideCid {
     /// Decodes the binary CID at the start of `bytes`, and advances past it.
-    pub fn read(bytes: &mut &[u8]) -> Result<Self, String> {
-        CidGeneric::read_bytes(bytes).map_err(|error| error.to_string()).and_then(Self::checked)
+    pub fn read(bytes: &mut &[u8]) -> Result<Self> {
+        CidGeneric::read_bytes(bytes).map_err(usage).and_then(Self::checked)
     }
 
     /// Parses a `CIDv0`, or a `CIDv1` in any multibase.
@@ -29,10 +30,10 @@ impl WideCid {
         Self::checked(CidGeneric::try_from(text).ok()?).ok()
     }
 
-    fn checked(id: CidGeneric<MAX_INLINE_BYTES>) -> Result<Self, String> {
+    fn checked(id: CidGeneric<MAX_INLINE_BYTES>) -> Result<Self> {
         let hash = id.hash();
         if hash.size() > 64 && hash.code() != cid::IDENTITY {
-            return Err(format!("a digest of {} bytes", hash.size()));
+            return Err(usage(format!("a digest of {} bytes", hash.size())));
         }
         Ok(Self(id))
     }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::handle::Volume;
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::Progress;
 use crate::runtime::{Shutdown, failpoint};
+use crate::types::error::{Failure, failed};
 
 /// How long `close` waits for the final checkpoint to reach the backends. The next open resumes an
 /// unfinished upload.
@@ -62,7 +62,7 @@ impl Volume {
         committed.map_err(failed)?;
         written.map_err(failed)?;
         released.map_err(failed)?;
-        persisted.map_err(failed)
+        Ok(persisted.map_err(failed)?)
     }
 
     /// Stops the background threads and closes the files without committing.

@@ -4,31 +4,29 @@ use std::fs;
 use std::path::Path;
 
 use crate::metadata::checkpoint::Manifest;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{Conflict, PATCH_FILE};
+use crate::types::error::{Result, damaged, failed, not_found, usage};
 
-pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict, Failure> {
+pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict> {
     let ids = || all.iter().map(|one| one.id.as_str()).collect::<Vec<_>>().join(", ");
     match (all, id) {
-        ([], _) => Err(Failure::new(ErrorCode::NotFound, "the volume has no conflict")),
+        ([], _) => Err(not_found("the volume has no conflict")),
         ([only], None) => Ok(only.clone()),
         (_, None) => Err(usage(format!("there are several conflicts; name one: {}", ids()))),
         (_, Some(id)) => all.iter().find(|one| one.id == *id).cloned().ok_or_else(|| {
-            let text = format!("unknown conflict `{id}`; the volume has: {}", ids());
-            Failure::new(ErrorCode::NotFound, text)
+            not_found(format!("unknown conflict `{id}`; the volume has: {}", ids()))
         }),
     }
 }
 
 /// Copies the other side's checkpoint files into a checkpoint folder.
-pub(crate) fn copy_checkpoint(conflict: &Conflict, to: &Path) -> Result<(), Failure> {
+pub(crate) fn copy_checkpoint(conflict: &Conflict, to: &Path) -> Result<()> {
     if !conflict.is_complete() {
-        let text = format!(
+        return Err(damaged(format!(
             "the checkpoint of conflict {} is damaged on the backends, so it can only be discarded \
              with `--keep mine`",
             conflict.id
-        );
-        return Err(Failure::new(ErrorCode::Damaged, text));
+        )));
     }
     let patches = conflict.dir.join(PATCH_FILE).exists().then(|| PATCH_FILE.to_owned());
     for name in conflict.head.manifest.files().map(Manifest::local_name).chain(patches) {

@@ -13,10 +13,10 @@ use super::identity::Identity;
 use super::options::{CreateOptions, check_local};
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalRole, TEMPLATE};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint};
 use crate::types::VolumeId;
+use crate::types::error::{Failure, Result, failed, usage};
 
 /// The entries that an interrupted creation may have left.
 const LEFTOVERS: [&str; 8] = [
@@ -67,10 +67,9 @@ impl Volume {
 }
 
 /// Creates the folder of a new volume, or checks that it is empty.
-pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
+pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
     if Identity::exists(dir) {
-        let text = format!("{} is already a cairn volume", dir.display());
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(format!("{} is already a cairn volume", dir.display())));
     }
     let io = |e| failed(format!("{}: {e}", dir.display()));
     std::fs::create_dir_all(dir).map_err(io)?;
@@ -79,8 +78,10 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
         !LEFTOVERS.contains(&name.as_str()) && !name.starts_with(SCRATCH_PREFIX)
     });
     if occupied {
-        let text = format!("{} is not empty; choose an empty or new folder", dir.display());
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(format!(
+            "{} is not empty; choose an empty or new folder",
+            dir.display()
+        )));
     }
     // The folder holds all file data, regardless of the permissions inside the mount.
     let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
@@ -113,7 +114,7 @@ pub(crate) fn write_settings(
     specs: &[BackendSpec],
     policy: &Policy,
     definitions: &BTreeMap<String, String>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     std::fs::write(Config::path(dir), TEMPLATE).map_err(failed)?;
     Config::set_policy(dir, policy).map_err(failed)?;
     for (name, text) in definitions {

@@ -10,27 +10,26 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::types::error::{Error, Result, failed};
 
 /// Starts the name of the temporary directory, which a power cut can leave behind.
 pub(super) const SCRATCH_PREFIX: &str = ".cairn-check-";
 
 /// Builds the error for a volume folder whose filesystem lacks `feature`.
-pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Display) -> Failure {
-    let text = format!(
+pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Display) -> Error {
+    failed(format!(
         "cannot use {} as a volume folder: its filesystem does not support {feature}: {error}\n\
          hint: keep the volume folder on a local Linux filesystem such as ext4, XFS or btrfs, and \
          use this disk as a backend (--backend DIR)",
         volume.display()
-    );
-    Failure::new(ErrorCode::Failed, text)
+    ))
 }
 
 /// Fails if the filesystem of `volume` lacks a required feature. The folder need not exist yet.
 ///
 /// A full or unwritable disk passes: it does not indicate a missing feature, and the caller reports
 /// it more precisely.
-pub(crate) fn check_folder(volume: &Path) -> Result<(), Failure> {
+pub(crate) fn check_folder(volume: &Path) -> Result<()> {
     let existing = volume.ancestors().find(|path| path.is_dir()).unwrap_or(volume);
     let Ok(scratch) = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(existing) else {
         return Ok(());

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid};
 
-use crate::protocol::failure::{Failure, usage};
+use crate::types::error::{Result, usage};
 
 /// The user who has written a volume so far, while root has it open. On drop, the files that root
 /// has created in its folder are given to that user.
@@ -23,7 +23,7 @@ impl FolderOwner {
     /// # Errors
     /// `Usage` if root `writes`. The owner could not use the files that it would leave on directory
     /// backends.
-    pub fn of(dir: &Path, writes: bool) -> Result<Option<Self>, Failure> {
+    pub fn of(dir: &Path, writes: bool) -> Result<Option<Self>> {
         if !rustix::process::geteuid().is_root() {
             return Ok(None);
         }

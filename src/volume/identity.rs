@@ -11,8 +11,8 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder_check::unsupported;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
+use crate::types::error::{Error, ErrorCode, Failure, busy, not_found};
 use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 
 /// Marks the folder of a recovery that has not finished.
@@ -80,17 +80,16 @@ impl Identity {
                 } else {
                     "`cairn init --volume DIR` creates one"
                 };
-                let text = format!("{} is not a cairn volume; {next}", volume.display());
-                Failure::new(ErrorCode::NotFound, text)
+                not_found(format!("{} is not a cairn volume; {next}", volume.display()))
             }
-            _ => Failure::new(ErrorCode::Failed, format!("{}: {error}", path.display())),
+            _ => Error::new(ErrorCode::Failed, format!("{}: {error}", path.display())),
         })?;
         let damaged = |e: serde_json::Error| {
             let text = format!(
                 "{} is damaged: {e}; run `cairn recover` to restore the volume from a backend",
                 path.display()
             );
-            Failure::new(ErrorCode::Damaged, text)
+            Error::new(ErrorCode::Damaged, text)
         };
         let head: Head = serde_json::from_slice(&bytes).map_err(damaged)?;
         if head.format > FORMAT {
@@ -99,9 +98,9 @@ impl Identity {
                 volume.display(),
                 head.format
             );
-            return Err(Failure::new(ErrorCode::Failed, text));
+            return Err(Error::new(ErrorCode::Failed, text).into());
         }
-        serde_json::from_slice(&bytes).map_err(damaged)
+        Ok(serde_json::from_slice(&bytes).map_err(damaged)?)
     }
 
     /// Upgrades the folder to the newest format. Call this with the volume lock held, before
@@ -124,10 +123,10 @@ impl Identity {
     pub fn store(&self, volume: &Path) -> Result<(), Failure> {
         let path = Self::path(volume);
         let failed =
-            |e: std::io::Error| Failure::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
+            |e: std::io::Error| Error::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
         let text = serde_json::to_vec_pretty(self)
-            .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
-        crate::runtime::replace_file(&path, &text, 0o666).map_err(failed)
+            .map_err(|e| Error::new(ErrorCode::Failed, e.to_string()))?;
+        Ok(crate::runtime::replace_file(&path, &text, 0o666).map_err(failed)?)
     }
 }
 
@@ -160,7 +159,7 @@ impl Lock {
     pub fn take(volume: &Path) -> Result<Self, Failure> {
         let path = volume.join("lock");
         let failed =
-            |e: std::io::Error| Failure::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
+            |e: std::io::Error| Error::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
         let mut file = File::options()
             .read(true)
             .write(true)
@@ -175,7 +174,7 @@ impl Lock {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
                 Err(Errno::WOULDBLOCK | Errno::INTR) => {}
-                Err(errno) => return Err(unsupported(volume, "file locks", errno)),
+                Err(errno) => return Err(unsupported(volume, "file locks", errno).into()),
             }
             let mut holder = String::new();
             file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
@@ -188,7 +187,7 @@ impl Lock {
             }
             let keep_waiting = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
             if !keep_waiting || pause.wait(LOCK_PAUSE) {
-                return Err(Self::refusal(volume, pid, ending));
+                return Err(Self::refusal(volume, pid, ending).into());
             }
             number += 1;
         }
@@ -197,7 +196,7 @@ impl Lock {
         Ok(lock)
     }
 
-    fn refusal(volume: &Path, pid: &str, ending: bool) -> Failure {
+    fn refusal(volume: &Path, pid: &str, ending: bool) -> Error {
         let at = volume.display();
         let text = if ending {
             format!("{at} is still being closed by process {pid}; try again after it exits")
@@ -207,7 +206,7 @@ impl Lock {
                 Suggestion::cairn("umount").on(volume)
             )
         };
-        Failure::new(ErrorCode::Busy, text)
+        busy(text)
     }
 
     /// Overwrites before truncating, so that a concurrent reader always sees the old or the new

@@ -4,7 +4,7 @@ use rustix::io::Errno;
 
 use super::handle::Volume;
 use crate::metadata::{InodeFlags, MetadataError};
-use crate::protocol::failure::{ErrorCode, Failure, PathError};
+use crate::types::error::{Error, ErrorCode, PathError, Result, usage};
 use crate::types::{BackendId, Ino, Name, printable, printable_path};
 use crate::vfs::VfsError;
 
@@ -25,9 +25,9 @@ fn path_error(error: &VfsError) -> Option<PathError> {
     }
 }
 
-pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
+pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Error {
     if let Some(error) = path_error(&error) {
-        return error.failure(what);
+        return error.at(what);
     }
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
@@ -37,35 +37,35 @@ pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
         }
         _ => ErrorCode::Failed,
     };
-    Failure::new(code, format!("{what}: {error}"))
+    Error::new(code, format!("{what}: {error}"))
 }
 
 /// Returns the components of `path` and a printable form for messages.
-pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String), Failure> {
+pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
     let what = printable_path(path);
     let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
     let names: Result<Vec<Name>, _> = parts.map(Name::new).collect();
-    let names = names.map_err(|e| Failure::new(ErrorCode::Usage, format!("{what}: {e}")))?;
+    let names = names.map_err(|e| usage(format!("{what}: {e}")))?;
     Ok((names, if what.is_empty() { "/".into() } else { what }))
 }
 
-pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Failure> {
+pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
     let (names, what) = split_path(path)?;
     let ino = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &what))?;
     Ok((ino, what))
 }
 
 /// Parses `id` and checks that the volume has such a backend.
-pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId, Failure> {
+pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId> {
     let specs = volume.registry.specs();
     let known = specs.iter().find(|spec| spec.id.as_str() == id).map(|spec| spec.id.clone());
     known.ok_or_else(|| unknown_backend(id, specs.iter().map(|spec| spec.id.as_str())))
 }
 
 /// Returns the failure for an id that is not among the `known` ones.
-pub(crate) fn unknown_backend<'k>(id: &str, known: impl Iterator<Item = &'k str>) -> Failure {
+pub(crate) fn unknown_backend<'k>(id: &str, known: impl Iterator<Item = &'k str>) -> Error {
     let known = known.collect::<Vec<_>>().join(", ");
     let known = if known.is_empty() { " none".into() } else { format!(": {known}") };
     let code = if id.parse::<BackendId>().is_ok() { ErrorCode::NotFound } else { ErrorCode::Usage };
-    Failure::new(code, format!("there is no backend `{}`; this volume has{known}", printable(id)))
+    Error::new(code, format!("there is no backend `{}`; this volume has{known}", printable(id)))
 }

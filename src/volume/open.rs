@@ -26,10 +26,10 @@ use super::{rebuild, settings};
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{EventLog, History, PathFinder};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{BackendCollector, Events, Evictor, Registry};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::space_reserve;
+use crate::types::error::{ErrorCode, Failure, Result, busy, failed, usage};
 
 /// How long opening a volume waits for its backends to be claimed and compared.
 pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
@@ -43,22 +43,18 @@ impl Volume {
     /// `NotFound`; `Busy` while the folder is in use or another owner of the volume is running;
     /// `Damaged` for damage that needs `fsck` or `recover`.
     pub fn open(dir: &Path, mode: &VolumeMode) -> Result<Self, Failure> {
-        Self::start(dir, mode, &StartOptions::of(mode))
+        Ok(Self::start(dir, mode, &StartOptions::of(mode))?)
     }
 
     /// Like [`Volume::open`], with a choice of how to treat other owners.
-    pub(crate) fn start(
-        dir: &Path,
-        mode: &VolumeMode,
-        start: &StartOptions,
-    ) -> Result<Self, Failure> {
+    pub(crate) fn start(dir: &Path, mode: &VolumeMode, start: &StartOptions) -> Result<Self> {
         let shutdown = Shutdown::default();
         Self::build(dir, mode, start, shutdown.clone()).map_err(|mut failure| {
             shutdown.trigger();
             let is_full = space_reserve(&dir.join("store")).is_disk_full();
             if failure.code == ErrorCode::Failed && is_full && !mode.read_only {
-                failure.message.push_str(
-                    "\nhint: the volume's disk is full and its reserve is used up; free 64 MiB \
+                failure = failure.with_hint(
+                    "the volume's disk is full and its reserve is used up; free 64 MiB \
                      there, or mount with --read-only to read the files",
                 );
             }
@@ -71,7 +67,7 @@ impl Volume {
         mode: &VolumeMode,
         start: &StartOptions,
         shutdown: Shutdown,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         let identity = Identity::load(dir)?;
         let LockedDirectory { folder_owner, lock, bridge } = LockedDirectory::take(dir, start)?;
         let config = Settings::load(dir).map_err(usage)?;
@@ -170,7 +166,7 @@ impl Volume {
     }
 
     /// The last stage: waits up to `deadline` for the backends, and ends what an earlier session left.
-    fn assume(self, role: Role, start: &StartOptions, deadline: Duration) -> Result<Self, Failure> {
+    fn assume(self, role: Role, start: &StartOptions, deadline: Duration) -> Result<Self> {
         let handover = start.handover();
         self.start_following(start.intent)?;
         let is_writer = role.is_writer();
@@ -186,10 +182,7 @@ impl Volume {
             } else {
                 self.close()?;
             }
-            return Err(Failure::new(
-                ErrorCode::Busy,
-                format!("cannot take ownership of the volume: {reason}"),
-            ));
+            return Err(busy(format!("cannot take ownership of the volume: {reason}")));
         }
         if is_writer && !self.vfs.is_read_only() && handover.is_none() {
             RecoveryWorker::new(&self)
@@ -213,7 +206,7 @@ struct LockedDirectory {
 }
 
 impl LockedDirectory {
-    fn take(dir: &Path, start: &StartOptions) -> Result<Self, Failure> {
+    fn take(dir: &Path, start: &StartOptions) -> Result<Self> {
         if start.intent.writes() {
             Transition::Left.refuse(dir)?;
         }
@@ -235,7 +228,7 @@ fn new_registry(
     config: &Config,
     start: &StartOptions,
     clock: &Arc<dyn Clock>,
-) -> Result<Arc<Registry>, Failure> {
+) -> Result<Arc<Registry>> {
     let grace = settings::offline_grace(&config.replication);
     let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(clock)));
     match (start.intent.writes(), &start.node) {
@@ -247,7 +240,7 @@ fn new_registry(
 }
 
 /// Returns the local store's failure domain, which is its device.
-fn local_domain(dir: &Path) -> Result<String, Failure> {
+fn local_domain(dir: &Path) -> Result<String> {
     let device = std::fs::metadata(dir).map_err(failed)?.dev();
     Ok(format!("device:{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
 }

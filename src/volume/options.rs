@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use crate::config::{LocalChange, LocalRole};
 use crate::content::Profile;
-use crate::protocol::failure::{Failure, usage};
 use crate::replication::Policy;
+use crate::types::error::{Result, usage};
 use crate::types::{AccessTimes, VolumeId};
 
 /// Options for opening a volume.
@@ -65,11 +65,7 @@ pub struct RecoverOptions {
 ///
 /// # Errors
 /// `Usage`, with a suggested fix.
-pub(crate) fn check_local(
-    change: &LocalChange,
-    now: LocalRole,
-    backends: usize,
-) -> Result<(), Failure> {
+pub(crate) fn check_local(change: &LocalChange, now: LocalRole, backends: usize) -> Result<()> {
     let role = change.check(now).map_err(usage)?;
     if role == LocalRole::Cache && change.role.is_some() && backends == 0 {
         return Err(usage(

@@ -21,7 +21,6 @@ use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{
     ContentRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventRecord, Namespace, Note,
 };
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{
     BackendNote, BlockCheck, Conflict, Head, KeptPaths, LocalHistory, Recovered, ReplicationError,
     Survey, Unsent, Version, is_damage, load_checkpoint_events, load_head, newest_local_head,
@@ -29,6 +28,7 @@ use crate::replication::{
 };
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
 use crate::store::{BlockIndex, copy_index, reindex};
+use crate::types::error::{Result, damaged, failed};
 use crate::types::{BackendId, Cid};
 use crate::vfs::EngineIndex;
 
@@ -60,7 +60,7 @@ fn index_of(namespace: &Namespace) -> EngineIndex {
 }
 
 /// Completes or discards a staged rebuild. The metadata must be closed.
-pub(crate) fn finish(dir: &Path) -> Result<(), Failure> {
+pub(crate) fn finish(dir: &Path) -> Result<()> {
     let stage = dir.join(STAGE);
     let swap = || {
         let keep = match fs::read_to_string(stage.join(READY)) {
@@ -103,13 +103,13 @@ struct Stage {
 }
 
 impl Stage {
-    fn create(volume: &Path) -> Result<Self, Failure> {
+    fn create(volume: &Path) -> Result<Self> {
         let dir = volume.join(STAGE);
         remove_all(&dir).and_then(|()| fs::create_dir(&dir)).map_err(failed)?;
         Ok(Self { namespace: new_namespace(&dir)?, dir })
     }
 
-    fn commit(self, event: &str, keep_old_as: &str) -> Result<(), Failure> {
+    fn commit(self, event: &str, keep_old_as: &str) -> Result<()> {
         let event = EventRecord::new(SystemClock.now(), EventKind::Recover, "volume").detail(event);
         self.namespace.append_event(&event).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
@@ -120,7 +120,7 @@ impl Stage {
         replace_file(&dir.join(READY), keep_old_as.as_bytes(), 0o600).map_err(failed)
     }
 
-    fn discard(self) -> Result<(), Failure> {
+    fn discard(self) -> Result<()> {
         drop(self.namespace);
         remove_all(&self.dir).map_err(failed)
     }
@@ -194,7 +194,7 @@ impl Stage {
         (volume, old): (&Path, &Namespace),
         recovered: &Recovered,
         survey: &Survey,
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         let config = Settings::load(volume).map_err(failed)?.config;
         fs::copy(Config::path(volume), Config::path(&self.dir)).map_err(failed)?;
         Config::set_policy(&self.dir, &recovered.policy).map_err(failed)?;
@@ -262,7 +262,7 @@ pub(crate) fn fast_forward(
     old: Old<'_>,
     head: &Head,
     survey: &Survey,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome> {
     let stage = Stage::create(dir)?;
     let downloaded = head.download(&survey.sources_of(head), &stage.dir.join("checkpoints"));
     let recovered = match downloaded.and_then(|()| stage.adopt(old, head, survey)) {
@@ -294,7 +294,7 @@ pub(crate) fn switch(
     old: Old<'_>,
     conflict: &Conflict,
     survey: &Survey,
-) -> Result<Unsent, Failure> {
+) -> Result<Unsent> {
     let stage = Stage::create(dir)?;
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
     let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
@@ -308,16 +308,15 @@ pub(crate) fn switch(
 ///
 /// # Errors
 /// `Busy` if the volume is in use; `Damaged` if it has no intact checkpoint.
-pub(crate) fn repair_metadata(dir: &Path) -> Result<String, Failure> {
+pub(crate) fn repair_metadata(dir: &Path) -> Result<String> {
     let identity = Identity::load(dir)?;
     let _lock = Lock::take(dir)?;
     finish(dir)?;
     let checkpoints = dir.join("checkpoints");
     let unrepairable = |reason: String| {
-        let text = format!(
+        damaged(format!(
             "cannot rebuild the metadata: {reason}\nhint: run `cairn recover --from BACKEND` into a new folder"
-        );
-        Failure::new(ErrorCode::Damaged, text)
+        ))
     };
     let head = newest_local_head(&checkpoints).map_err(|error| unrepairable(error.to_string()))?;
     let head = head.ok_or_else(|| unrepairable("the folder has no intact checkpoint".into()))?;
@@ -359,7 +358,7 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<String, Failure> {
 const ENGINE_CACHE: u64 = 64 << 20;
 
 /// Opens an empty namespace in `dir/meta`.
-pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace, Failure> {
+pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace> {
     let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE).map_err(failed)?;
     Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
 }
@@ -372,7 +371,7 @@ pub(crate) fn note_backends(
     specs: &[BackendSpec],
     survey: &Survey,
     (manifest, markers): (&Manifest, &BTreeMap<BackendId, Uuid>),
-) -> Result<(), Failure> {
+) -> Result<()> {
     let history = LocalHistory::of(manifest);
     for spec in specs {
         let note = match survey.backends.iter().find(|one| one.id == spec.id) {

@@ -26,13 +26,13 @@ use crate::backends::encryption::state::StateFile;
 use crate::backends::{Backend, BackendSpec, Topic, pinned_disk};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     BlockCheck, NamedFiles, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
     VolumeSummary, choose_volume, load_newest, recover_events, remove_unsent, unreadable,
     volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
+use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
 use crate::types::{BackendId, FileKind, Ino, Timestamp};
 
 /// Timeout for listing the checkpoints of each backend other than the one the user named.
@@ -104,7 +104,7 @@ pub(crate) fn open_readers(
 ///
 /// # Errors
 /// `Usage` for an invalid URL.
-pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>, Failure> {
+pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>> {
     let scratch = tempfile::tempdir().map_err(failed)?;
     let bridge = Bridge::start(1).map_err(failed)?;
     let specs = super::backend::connect::parse_backends(urls, &[])?;
@@ -130,11 +130,7 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
-pub(crate) fn recover(
-    dir: &Path,
-    options: &RecoverOptions,
-    ask: Ask<'_>,
-) -> Result<Recovery, Failure> {
+pub(crate) fn recover(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Recovery> {
     check_local(&options.local, LocalRole::Replica, 1)?;
     let lock = unfinished::begin(dir)?;
     // Anyone who knows a public key can make a keyring that its private key opens.
@@ -164,7 +160,7 @@ pub(crate) fn complete_folder(
     lock: Lock,
     recovered: &Recovered,
     local: &LocalChange,
-) -> Result<usize, Failure> {
+) -> Result<usize> {
     Config::set_local(dir, local).map_err(failed)?;
     failpoint::reach("recover.settled");
     let manifest = &recovered.manifest;
@@ -189,11 +185,11 @@ pub(crate) fn complete_folder(
         volume.stop();
         return Ok(conflicts);
     }
-    volume.close().map(|()| conflicts)
+    Ok(volume.close().map(|()| conflicts)?)
 }
 
-fn not_found(error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::NotFound, error.to_string())
+fn not_found(error: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::NotFound, error.to_string())
 }
 
 /// A volume's backends, as found from the one that the user named.
@@ -207,7 +203,7 @@ pub(super) struct Discovered {
 }
 
 impl Discovered {
-    pub fn from(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Self, Failure> {
+    pub fn from(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Self> {
         let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
         let named = unlock_source(named, dir, ask)?;
         let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(|error| {
@@ -247,11 +243,7 @@ impl Discovered {
 
     /// Matches a checkpoint's backends with those that were found. Returns them, and the survey with
     /// their ids.
-    pub fn identify(
-        &self,
-        url: &str,
-        specs: Vec<BackendSpec>,
-    ) -> Result<(KnownBackends, Survey), Failure> {
+    pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<(KnownBackends, Survey)> {
         let answers_at = |spec: &BackendSpec| {
             let index = self.addresses.iter().position(|address| address.is_same_place(spec))?;
             self.survey.backends.get(index)
@@ -275,7 +267,7 @@ fn load(
     dir: &Path,
     options: &RecoverOptions,
     ask: Ask<'_>,
-) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>), Failure> {
+) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>)> {
     let mut found = Discovered::from(dir, options, ask)?;
     found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
@@ -383,12 +375,12 @@ fn files_among(namespace: &Namespace, inodes: &BTreeSet<Ino>) -> Result<NamedFil
 }
 
 /// Obtains the keys of the backend that the user named, and adds `encrypt=1` if it needs that.
-fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<BackendSpec, Failure> {
+fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<BackendSpec> {
     let files = match keys::key_files(&named) {
         Ok(files) if !files.is_empty() => files,
         Ok(_) if named.is_encrypted() => {
             let text = "the URL has encrypt=1, but the backend has no intact key file";
-            return Err(Failure::new(ErrorCode::NotFound, text));
+            return Err(Error::new(ErrorCode::NotFound, text));
         }
         Err(error) if named.is_encrypted() => return Err(failed(error)),
         // If the backend is at fault, the recovery reports it.
@@ -402,7 +394,7 @@ fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<Backend
 }
 
 /// Obtains the keys of further backends. One that stays locked counts as unreachable.
-fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, ask: Ask<'_>) -> Result<(), Failure> {
+fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, ask: Ask<'_>) -> Result<()> {
     let encrypted: Vec<_> = specs.iter().filter(|spec| spec.is_encrypted()).cloned().collect();
     for (spec, files) in encrypted.iter().zip(in_parallel(&encrypted, keys::key_files)) {
         let Some(files) = files.ok().filter(|files| !files.is_empty()) else { continue };
@@ -425,7 +417,7 @@ fn discover(
     named: &BackendSpec,
     dir: &Path,
     ask: Ask<'_>,
-) -> Result<Vec<BackendSpec>, Failure> {
+) -> Result<Vec<BackendSpec>> {
     let keys = KeyStore::of_volume(dir);
     let (mut addresses, mut tried) = (vec![named.clone()], vec![named.clone()]);
     for _ in 0..DISCOVERY_ROUNDS {
@@ -474,7 +466,7 @@ impl KnownBackends {
         named: &BackendSpec,
         mut specs: Vec<BackendSpec>,
         by_marker: &dyn Fn(&BackendSpec) -> Option<bool>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         let (mut moved, mut dropped) = (None, Vec::new());
         let given = BackendSpec::given_id(url).map_err(usage)?;
         let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
@@ -531,6 +523,6 @@ impl Volume {
     /// # Errors
     /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
     pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
-        recover(dir, options, &keys::from_environment).map(|recovery| recovery.recovered)
+        Ok(recover(dir, options, &keys::from_environment).map(|recovery| recovery.recovered)?)
     }
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::handle::Volume;
 use super::lookup::vfs_failure;
 use crate::metadata::{MetadataError, overriding_flags};
-use crate::protocol::failure::{Failure, failed};
+use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 
@@ -74,7 +74,7 @@ impl Spool {
 
 impl Volume {
     /// Removes the leftovers of interrupted exports and imports.
-    pub(crate) fn clear_spool(&self) -> Result<(), Failure> {
+    pub(crate) fn clear_spool(&self) -> Result<()> {
         let entries = match fs::read_dir(spool_dir(&self.dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries.map_err(failed)?,
@@ -96,14 +96,14 @@ impl Volume {
 
     /// Durably removes the tree of a failed import, so that no part of it reappears after a power
     /// failure.
-    pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<(), Failure> {
+    pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<()> {
         overriding_flags(|| self.remove_tree(parent, name))?;
         self.vfs.names_changed_behind(parent);
         self.namespace.engine().persist().map_err(failed)
     }
 
     /// Recursively removes a file or directory that the kernel has never looked up.
-    pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<(), Failure> {
+    pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<()> {
         let fs_error = |e| vfs_failure(e, "clean-up of an import");
         let (top, row) = match self.vfs.lookup(parent, name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(()),
@@ -134,7 +134,7 @@ impl Volume {
 
 /// Reads `place.json`, or returns `None` if the import created nothing. The file is synced before
 /// the tree is created, so a truncated file also means `None`.
-fn read_target(folder: &Path) -> Result<Option<ImportTarget>, Failure> {
+fn read_target(folder: &Path) -> Result<Option<ImportTarget>> {
     let path = folder.join("place.json");
     let text = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -18,7 +18,6 @@ use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::{Backend, BackendError, BackendSpec, Unplugged, copy_indexes, wrap};
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
     Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Session,
@@ -26,6 +25,7 @@ use crate::replication::{
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
+use crate::types::error::{Error, ErrorCode, Result, busy, damaged, failed, usage};
 use crate::types::{BackendId, counted, printable};
 use crate::vfs::Vfs;
 
@@ -144,7 +144,7 @@ pub(crate) struct Startup<'s> {
 
 impl Startup<'_> {
     /// Runs the startup sequence. It may change `cairn.toml`, so reload the file afterwards.
-    pub fn run(&self, config: &Config, registry: &Arc<Registry>) -> Result<Started, Failure> {
+    pub fn run(&self, config: &Config, registry: &Arc<Registry>) -> Result<Started> {
         let mut namespace = match self.options.handover() {
             Some(open) => Arc::clone(&open.namespace),
             None => self.open_namespace()?,
@@ -155,9 +155,7 @@ impl Startup<'_> {
         let checkpoints = self.dir.join("checkpoints");
         let history = LocalHistory::load(&namespace, &checkpoints, self.identity.writer).map_err(
             |error| match error {
-                ReplicationError::Behind { .. } => {
-                    Failure::new(ErrorCode::Damaged, error.to_string())
-                }
+                ReplicationError::Behind { .. } => damaged(error.to_string()),
                 ReplicationError::Metadata(error) => metadata_failure(self.dir, &error),
                 other => failed(other),
             },
@@ -191,7 +189,7 @@ impl Startup<'_> {
                 if standing((&namespace, &history), &mut survey).map_err(failed)? != Relation::Known
                 {
                     let text = "the backends have newer changes, which this node must load first";
-                    return Err(Failure::new(ErrorCode::Busy, text));
+                    return Err(busy(text));
                 }
                 false
             }
@@ -217,7 +215,7 @@ impl Startup<'_> {
         config: &Config,
         registry: &Arc<Registry>,
         namespace: Arc<Namespace>,
-    ) -> Result<Started, Failure> {
+    ) -> Result<Started> {
         let writes = self.options.intent.writes();
         if writes && self.mode.mountpoint.is_none() {
             return Err(usage(format!(
@@ -257,7 +255,7 @@ impl Startup<'_> {
         session: &mut Session,
         namespace: &Namespace,
         backends: &[Attached],
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool> {
         let (volume, bridge) = (self.identity.id, self.bridge);
         let mut survey = Survey::run(volume, &reachable(backends), bridge, SURVEY_DEADLINE);
         self.take_ownership(&mut survey, session, namespace, backends)?;
@@ -286,7 +284,7 @@ impl Startup<'_> {
         Ok(true)
     }
 
-    fn open_namespace(&self) -> Result<Arc<Namespace>, Failure> {
+    fn open_namespace(&self) -> Result<Arc<Namespace>> {
         let (meta, memory) = (self.dir.join("meta"), self.memory);
         let engine = EmbeddedEngine::open_sized(&meta, memory.engine_cache, memory.memtable());
         let engine: Arc<dyn Engine> = Arc::new(engine.map_err(|e| metadata_failure(self.dir, &e))?);
@@ -299,7 +297,7 @@ impl Startup<'_> {
         config: &Config,
         registry: &Arc<Registry>,
         namespace: &Namespace,
-    ) -> Result<Session, Failure> {
+    ) -> Result<Session> {
         let description = Description {
             host: Host::current(),
             folder: self.dir.display().to_string(),
@@ -336,9 +334,9 @@ impl Startup<'_> {
     }
 
     /// Opens the configured backends and merges aliases.
-    fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>, Failure> {
+    fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>> {
         let config = Settings::load(self.dir).map_err(usage)?;
-        let records = || -> Result<BTreeMap<BackendId, BackendRecord>, Failure> {
+        let records = || -> Result<BTreeMap<BackendId, BackendRecord>> {
             Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
         };
         let (known, deadline) =
@@ -361,7 +359,7 @@ impl Startup<'_> {
             Ok((Attached { spec: spec.clone(), record, opened }, as_expected))
         };
         let mut all: Vec<(Attached, Option<bool>)> =
-            in_parallel(&config.backends, attach).into_iter().collect::<Result<_, Failure>>()?;
+            in_parallel(&config.backends, attach).into_iter().collect::<Result<_>>()?;
         // When two backends are aliases, the first in this order is kept.
         all.sort_by_key(|(one, expected)| (*expected == Some(false), one.record.draining));
         let mut kept: Vec<Attached> = Vec::new();
@@ -407,7 +405,7 @@ impl Startup<'_> {
         session: &mut Session,
         namespace: &Namespace,
         backends: &[Attached],
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         if let Some(node) = &self.options.node {
             let specs = || backends.iter().filter(|one| !one.record.read_only).map(|one| &one.spec);
             require_backends(survey, specs(), node.force)?;
@@ -420,7 +418,7 @@ impl Startup<'_> {
                 return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
             }
             let seized = survey.seize(&session.ownership, SURVEY_DEADLINE);
-            seized.map_err(|error| Failure::new(ErrorCode::Busy, error.to_string()))?;
+            seized.map_err(busy)?;
             session.floor = floor_after(survey);
             return require_backends(survey, specs(), node.force);
         }
@@ -447,15 +445,14 @@ impl Startup<'_> {
             Ok(Takeover::Refused(owner)) => {
                 let written = survey.heads().first().map(|head| head.manifest.created);
                 let active = written.unwrap_or_default().max(owner.updated).to_system();
-                let text = format!(
+                Err(busy(format!(
                     "the volume is in use on {owner}, last active {}\n\
                      hint: unmount it there, mount it here with --read-only, or use --take-over to \
                      stop that mount's writes",
                     humantime::format_rfc3339_seconds(active)
-                );
-                Err(Failure::new(ErrorCode::Busy, text))
+                )))
             }
-            Err(error) => Err(Failure::new(ErrorCode::Busy, error.to_string())),
+            Err(error) => Err(busy(error.to_string())),
         }
     }
 
@@ -493,7 +490,7 @@ impl Startup<'_> {
         history: &LocalHistory,
         configured: usize,
         survey: impl FnOnce() -> Survey,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool> {
         let checkpoints = self.dir.join("checkpoints");
         let staged =
             namespace.chains.staged_chains().map_err(|e| metadata_failure(self.dir, &e))?;
@@ -527,7 +524,7 @@ impl Startup<'_> {
         (namespace, history): (&Namespace, &LocalHistory),
         conflicts: &Conflicts,
         survey: &mut Survey,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool> {
         if survey.is_within(history) {
             return Ok(false);
         }
@@ -571,26 +568,24 @@ pub(crate) fn require_backends<'s>(
     survey: &Survey,
     specs: impl IntoIterator<Item = &'s BackendSpec>,
     force: bool,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let is_missing = |spec: &&BackendSpec| survey.backends.iter().all(|one| one.id != spec.id);
     match specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing) {
-        Some(spec) if !force || survey.backends.is_empty() => Err(Failure::new(
-            ErrorCode::Degraded,
-            format!("backend \"{}\" is unreachable", spec.id),
-        )),
+        Some(spec) if !force || survey.backends.is_empty() => {
+            Err(Error::new(ErrorCode::Degraded, format!("backend \"{}\" is unreachable", spec.id)))
+        }
         _ => Ok(()),
     }
 }
 
 /// Converts a metadata error into a failure for the user.
-pub(crate) fn metadata_failure(volume: &Path, error: &MetadataError) -> Failure {
+pub(crate) fn metadata_failure(volume: &Path, error: &MetadataError) -> Error {
     let text = format!("{}: {error}", volume.join("meta").display());
     match error {
-        MetadataError::Unopenable(_) => Failure::new(ErrorCode::Damaged, text),
-        MetadataError::Damaged { .. } => Failure::new(
-            ErrorCode::Damaged,
-            format!("{text} with --repair, or `cairn recover --from` a backend into a new folder"),
-        ),
-        _ => Failure::new(ErrorCode::Failed, text),
+        MetadataError::Unopenable(_) => damaged(text),
+        MetadataError::Damaged { .. } => damaged(format!(
+            "{text} with --repair, or `cairn recover --from` a backend into a new folder"
+        )),
+        _ => Error::new(ErrorCode::Failed, text),
     }
 }

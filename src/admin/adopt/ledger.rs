@@ -13,8 +13,8 @@ use rusqlite::{Connection, Params, Row, params};
 use super::attributes::Attributes;
 use super::folder::if_present;
 use super::report::cannot;
-use crate::protocol::failure::{Failure, failed};
 use crate::types::Ino;
+use crate::types::error::{Error, Result, failed};
 use crate::volume::mountpoint::transition::LEDGER_FILE;
 
 const SCHEMA: &str = "
@@ -61,7 +61,7 @@ pub(super) struct DirectoryRow {
 }
 
 impl DirectoryRow {
-    pub fn attributes(&self) -> Result<Option<Attributes>, Failure> {
+    pub fn attributes(&self) -> Result<Option<Attributes>> {
         self.attributes.as_deref().map(postcard::from_bytes).transpose().map_err(failed)
     }
 }
@@ -126,7 +126,7 @@ fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
     Ok(OsString::from_vec(row.get::<_, Option<Vec<u8>>>(column)?.unwrap_or_default()))
 }
 
-fn unusable(error: rusqlite::Error) -> Failure {
+fn unusable(error: rusqlite::Error) -> Error {
     failed(format!("cannot use the list of the files to move: {error}"))
 }
 
@@ -137,31 +137,31 @@ impl Ledger {
         volume.join(LEDGER_FILE).exists()
     }
 
-    pub fn open(volume: &Path) -> Result<Self, Failure> {
+    pub fn open(volume: &Path) -> Result<Self> {
         Self::at(&volume.join(LEDGER_FILE))
     }
 
     /// Opens a ledger that is deleted when it is dropped.
-    pub fn temporary() -> Result<Self, Failure> {
+    pub fn temporary() -> Result<Self> {
         Self::at(Path::new(""))
     }
 
-    fn at(path: &Path) -> Result<Self, Failure> {
+    fn at(path: &Path) -> Result<Self> {
         let db = Connection::open(path).map_err(unusable)?;
         db.execute_batch(SCHEMA).map_err(unusable)?;
         Ok(Self(db))
     }
 
-    pub fn delete(volume: &Path) -> Result<(), Failure> {
+    pub fn delete(volume: &Path) -> Result<()> {
         let path = volume.join(LEDGER_FILE);
         if_present(std::fs::remove_file(&path)).map(drop).map_err(cannot("remove", &path))
     }
 
-    pub fn commit(&self) -> Result<(), Failure> {
+    pub fn commit(&self) -> Result<()> {
         self.0.execute_batch("COMMIT; BEGIN").map_err(unusable)
     }
 
-    fn execute(&self, sql: &str, values: impl Params) -> Result<(), Failure> {
+    fn execute(&self, sql: &str, values: impl Params) -> Result<()> {
         let mut statement = self.0.prepare_cached(sql).map_err(unusable)?;
         statement.execute(values).map(drop).map_err(unusable)
     }
@@ -171,28 +171,23 @@ impl Ledger {
         sql: &str,
         values: impl Params,
         read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Vec<T>, Failure> {
+    ) -> Result<Vec<T>> {
         let mut statement = self.0.prepare_cached(sql).map_err(unusable)?;
         statement.query_map(values, read).and_then(Iterator::collect).map_err(unusable)
     }
 
-    fn count(&self, sql: &str, values: impl Params) -> Result<u64, Failure> {
+    fn count(&self, sql: &str, values: impl Params) -> Result<u64> {
         Ok(self.query(sql, values, |row| number(row, 0))?.pop().flatten().unwrap_or(0))
     }
 
     /// Adds a directory, unless it is listed. The top has the empty path and no parent.
-    pub fn add_directory(
-        &self,
-        parent: Option<i64>,
-        path: &Path,
-        ino: Option<Ino>,
-    ) -> Result<(), Failure> {
+    pub fn add_directory(&self, parent: Option<i64>, path: &Path, ino: Option<Ino>) -> Result<()> {
         let sql = "INSERT OR IGNORE INTO directories (parent, path, ino) VALUES (?, ?, ?)";
         let ino = ino.map(|ino| ino.0.cast_signed());
         self.execute(sql, params![parent, path.as_os_str().as_bytes(), ino])
     }
 
-    fn find_directory(&self, condition: &str, id: i64) -> Result<Option<DirectoryRow>, Failure> {
+    fn find_directory(&self, condition: &str, id: i64) -> Result<Option<DirectoryRow>> {
         let read = |row: &Row<'_>| {
             Ok(DirectoryRow {
                 id: row.get(0)?,
@@ -206,19 +201,16 @@ impl Ledger {
         Ok(self.query(&format!("{DIRECTORIES} WHERE {condition} LIMIT 1"), [id], read)?.pop())
     }
 
-    pub fn directory(&self, id: i64) -> Result<Option<DirectoryRow>, Failure> {
+    pub fn directory(&self, id: i64) -> Result<Option<DirectoryRow>> {
         self.find_directory("own.id = ?", id)
     }
 
-    pub fn top(&self) -> Result<Option<DirectoryRow>, Failure> {
+    pub fn top(&self) -> Result<Option<DirectoryRow>> {
         self.directory(1)
     }
 
     /// Visits parents before their children, including the directories that `visit` adds.
-    pub fn top_down(
-        &self,
-        mut visit: impl FnMut(DirectoryRow) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+    pub fn top_down(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
         let mut last = 0;
         while let Some(row) = self.find_directory("own.id > ? ORDER BY own.id", last)? {
             last = row.id;
@@ -227,10 +219,7 @@ impl Ledger {
         Ok(())
     }
 
-    pub fn bottom_up(
-        &self,
-        mut visit: impl FnMut(DirectoryRow) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+    pub fn bottom_up(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
         let mut last = i64::MAX;
         while let Some(row) = self.find_directory("own.id < ? ORDER BY own.id DESC", last)? {
             last = row.id;
@@ -239,17 +228,17 @@ impl Ledger {
         Ok(())
     }
 
-    pub fn set_directory_copy(&self, id: i64, ino: Ino, is_merged: bool) -> Result<(), Failure> {
+    pub fn set_directory_copy(&self, id: i64, ino: Ino, is_merged: bool) -> Result<()> {
         let sql = "UPDATE directories SET ino = ?, is_merged = ? WHERE id = ?";
         self.execute(sql, params![ino.0.cast_signed(), is_merged, id])
     }
 
-    pub fn save_attributes(&self, id: i64, attributes: &Attributes) -> Result<(), Failure> {
+    pub fn save_attributes(&self, id: i64, attributes: &Attributes) -> Result<()> {
         let bytes = postcard::to_stdvec(attributes).map_err(failed)?;
         self.execute("UPDATE directories SET attributes = ? WHERE id = ?", params![bytes, id])
     }
 
-    pub fn forget_directory(&self, id: i64) -> Result<(), Failure> {
+    pub fn forget_directory(&self, id: i64) -> Result<()> {
         self.execute("DELETE FROM directories WHERE id = ?", [id])
     }
 
@@ -260,29 +249,29 @@ impl Ledger {
         name: &OsStr,
         inode: Option<u64>,
         bytes: u64,
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         let sql = "INSERT OR IGNORE INTO links (directory, name, inode, bytes) VALUES (?, ?, ?, ?)";
         let inode = inode.map(u64::cast_signed);
         self.execute(sql, params![directory, name.as_bytes(), inode, bytes.cast_signed()])
     }
 
-    pub fn has_link(&self, directory: i64, name: &OsStr) -> Result<bool, Failure> {
+    pub fn has_link(&self, directory: i64, name: &OsStr) -> Result<bool> {
         let sql = "SELECT count(*) FROM links WHERE directory = ? AND name = ?";
         Ok(self.count(sql, params![directory, name.as_bytes()])? > 0)
     }
 
-    pub fn link_count(&self, inode: u64) -> Result<u64, Failure> {
+    pub fn link_count(&self, inode: u64) -> Result<u64> {
         self.count("SELECT count(*) FROM links WHERE inode = ?", [inode.cast_signed()])
     }
 
     /// Returns the size of the items in a state.
-    pub fn bytes(&self, state: State) -> Result<u64, Failure> {
+    pub fn bytes(&self, state: State) -> Result<u64> {
         let sql = "SELECT sum(bytes) FROM links one WHERE state = ?1 AND (inode IS NULL
             OR id = (SELECT min(id) FROM links WHERE inode = one.inode AND state = ?1))";
         self.count(sql, [state as u8])
     }
 
-    fn links(&self, condition: &str, values: impl Params) -> Result<Vec<Link>, Failure> {
+    fn links(&self, condition: &str, values: impl Params) -> Result<Vec<Link>> {
         self.query(&format!("{LINKS} WHERE {condition}"), values, |row| {
             Ok(Link {
                 id: row.get(0)?,
@@ -299,7 +288,7 @@ impl Ledger {
 
     /// Returns the next items in `state`, and advances `cursor`, which starts at 0. They cost at
     /// most `space`, unless there is only one.
-    pub fn batch(&self, state: State, cursor: &mut i64, space: u64) -> Result<Vec<Item>, Failure> {
+    pub fn batch(&self, state: State, cursor: &mut i64, space: u64) -> Result<Vec<Item>> {
         let next = "state = ?1 AND links.id > ?2 AND (inode IS NULL OR links.id = (SELECT min(id)
             FROM links twin WHERE twin.inode = links.inode AND twin.state = ?1))
             ORDER BY links.id LIMIT 1";
@@ -329,8 +318,8 @@ impl Ledger {
     pub fn each_batch(
         &self,
         state: State,
-        mut visit: impl FnMut(&[Item]) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        mut visit: impl FnMut(&[Item]) -> Result<()>,
+    ) -> Result<()> {
         let mut cursor = 0;
         loop {
             let items = self.batch(state, &mut cursor, u64::MAX)?;
@@ -342,19 +331,19 @@ impl Ledger {
     }
 
     /// Stores the state of an item, and the names of its copy.
-    pub fn update(&self, item: &Item, state: State) -> Result<(), Failure> {
+    pub fn update(&self, item: &Item, state: State) -> Result<()> {
         let sql = "UPDATE links SET state = ?, copy_name = ? WHERE id = ?";
         item.links.iter().try_for_each(|link| {
             self.execute(sql, params![state as u8, link.copy_name.as_bytes(), link.id])
         })
     }
 
-    pub fn forget(&self, item: &Item) -> Result<(), Failure> {
+    pub fn forget(&self, item: &Item) -> Result<()> {
         let forget = |link: &Link| self.execute("DELETE FROM links WHERE id = ?", [link.id]);
         item.links.iter().try_for_each(forget)
     }
 
-    pub fn forget_all(&self, state: State) -> Result<(), Failure> {
+    pub fn forget_all(&self, state: State) -> Result<()> {
         self.execute("DELETE FROM links WHERE state = ?", [state as u8])
     }
 }

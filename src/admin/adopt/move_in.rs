@@ -21,9 +21,9 @@ use super::protection::{await_contents, await_names};
 use super::report::{Findings, Meter, Moved, cannot};
 use super::survey::Survey;
 use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Progress;
 use crate::runtime::failpoint;
+use crate::types::error::{Result, busy, failed};
 use crate::types::{FileKind, Ino, counted};
 use crate::volume::Volume;
 use crate::volume::mountpoint::transition::Transition;
@@ -41,11 +41,7 @@ const UPLOAD_PARTS: u64 = 7;
 const ALL_PARTS: u64 = UPLOAD_PARTS + 3;
 
 /// Moves everything in the canonical path `folder` into the root of the volume, or continues to.
-pub(crate) fn adopt(
-    volume: &Volume,
-    folder: &Path,
-    progress: Progress<'_>,
-) -> Result<Moved, Failure> {
+pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
     if Transition::Adopting.folder(&volume.dir)?.is_none() {
         Ledger::delete(&volume.dir)?;
@@ -68,7 +64,7 @@ pub(crate) fn adopt(
 }
 
 /// Ends an unfinished adoption, so that each file is either in the folder or in the volume.
-pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<(), Failure> {
+pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<()> {
     let ledger = Ledger::open(&volume.dir)?;
     let mut silent = |_| {};
     let adoption = Adoption::new(volume, folder, &ledger, &mut silent);
@@ -78,7 +74,7 @@ pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<(), Failure> {
     end(volume, folder, ledger)
 }
 
-fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<(), Failure> {
+fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<()> {
     let removed = folder.remove_work_directory().and_then(|()| folder.sync());
     removed.map_err(cannot("remove", &folder.path.join(WORK_DIRECTORY)))?;
     failpoint::reach("adopt.emptied");
@@ -125,7 +121,7 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    fn run(&mut self) -> Result<(), Failure> {
+    fn run(&mut self) -> Result<()> {
         self.tidy()?;
         for state in DUPLICATED {
             self.stages.copied += self.ledger.bytes(state)?;
@@ -150,12 +146,11 @@ impl<'a> Adoption<'a> {
         for item in self.ledger.batch(State::Found, &mut 0, u64::MAX)? {
             changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
         }
-        let text = format!("a program keeps changing the folder:{changing}\nhint: close it");
-        Err(Failure::new(ErrorCode::Busy, text))
+        Err(busy(format!("a program keeps changing the folder:{changing}\nhint: close it")))
     }
 
     /// Undoes the incomplete steps of an earlier run.
-    fn tidy(&self) -> Result<(), Failure> {
+    fn tidy(&self) -> Result<()> {
         self.originals.put_all_back()?;
         self.originals.discard_all(State::Copying)?;
         // A deleted file must not return: a stale journal would roll its database back. But its
@@ -178,7 +173,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Commits the volume first, so that the ledger never refers to a change that a crash undid.
-    fn commit(&self) -> Result<(), Failure> {
+    fn commit(&self) -> Result<()> {
         self.volume.vfs.commit_all().map_err(cannot("write to", &self.volume.dir))?;
         failpoint::reach("adopt.committed");
         self.ledger.commit()
@@ -196,7 +191,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Lists the entries that are new, and creates their directories.
-    fn survey(&mut self) -> Result<Survey, Failure> {
+    fn survey(&mut self) -> Result<Survey> {
         let mut checks = 0;
         let survey = loop {
             self.ledger.forget_all(State::Found)?;
@@ -219,7 +214,7 @@ impl<'a> Adoption<'a> {
         Ok(survey)
     }
 
-    fn make_directory(&mut self, row: &DirectoryRow, is_merging: bool) -> Result<(), Failure> {
+    fn make_directory(&mut self, row: &DirectoryRow, is_merging: bool) -> Result<()> {
         let vfs = &self.volume.vfs;
         let shown = self.originals.folder.path.join(&row.path);
         if let Some(ino) = row.ino {
@@ -261,8 +256,8 @@ impl<'a> Adoption<'a> {
         parent: Ino,
         name: &OsStr,
         shown: &Path,
-        mut is_usable: impl FnMut(&OsStr) -> Result<bool, Failure>,
-    ) -> Result<OsString, Failure> {
+        mut is_usable: impl FnMut(&OsStr) -> Result<bool>,
+    ) -> Result<OsString> {
         let is_reserved = [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name.as_bytes());
         let mut number = u32::from(parent == Ino::ROOT && is_reserved);
         while !is_usable(&conflict_name(name, number))? {
@@ -275,7 +270,7 @@ impl<'a> Adoption<'a> {
         Ok(chosen)
     }
 
-    fn copy_all(&mut self) -> Result<(), Failure> {
+    fn copy_all(&mut self) -> Result<()> {
         let volume = self.volume;
         let spare = || spare_bytes(&volume.dir).map_err(cannot("examine", &volume.dir));
         let mut space = spare()?;
@@ -307,7 +302,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Records the names that the copies will have, so that only those are ever discarded.
-    fn reserve_names(&mut self, items: &mut [Item]) -> Result<(), Failure> {
+    fn reserve_names(&mut self, items: &mut [Item]) -> Result<()> {
         let volume = self.volume;
         let ledger = self.ledger;
         let mut reserved = HashSet::new();
@@ -358,7 +353,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Waits until a backend has every copy whose original still exists.
-    fn protect(&mut self) -> Result<(), Failure> {
+    fn protect(&mut self) -> Result<()> {
         let volume = self.volume;
         let ledger = self.ledger;
         // One backend suffices, so uploads that remain are no error.
@@ -385,7 +380,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Must follow [`Self::protect`], with no copying in between.
-    fn remove_originals(&mut self) -> Result<(), Failure> {
+    fn remove_originals(&mut self) -> Result<()> {
         let ledger = self.ledger;
         for state in DUPLICATED {
             ledger.each_batch(state, |items| {
@@ -401,7 +396,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Gives the directories of the volume their final attributes.
-    fn finish_directories(&self) -> Result<(), Failure> {
+    fn finish_directories(&self) -> Result<()> {
         let vfs = &self.volume.vfs;
         self.ledger.bottom_up(|row| {
             let Some(ino) = row.ino.filter(|_| !row.is_merged) else { return Ok(()) };
@@ -415,7 +410,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Removes the copy of a directory that another program has removed or renamed.
-    fn discard_if_empty(&self, row: &DirectoryRow, ino: Ino) -> Result<(), Failure> {
+    fn discard_if_empty(&self, row: &DirectoryRow, ino: Ino) -> Result<()> {
         let Some((parent, name)) = row.parent.zip(row.path.file_name()) else { return Ok(()) };
         let entry = find(self.volume, parent, name).map_err(failed)?;
         if entry.is_none_or(|entry| entry.ino != ino)
@@ -432,7 +427,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Moves the directories, once they have no files. Returns whether the folder is empty.
-    fn finish(&mut self) -> Result<bool, Failure> {
+    fn finish(&mut self) -> Result<bool> {
         self.finish_directories()?;
         let holder = await_names(self.volume)?;
         self.volume.checkpointer.prove(&holder).map_err(failed)?;

@@ -23,9 +23,9 @@ use super::protection::{await_contents, await_names};
 use super::report::{Findings, Meter, Moved, cannot};
 use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::runtime::{Room, failpoint, has_writer, rename_new};
+use crate::types::error::{Result, damaged, failed};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
 use crate::volume::Volume;
 use crate::volume::mountpoint::transition::Transition;
@@ -46,7 +46,7 @@ pub(crate) fn prepare(
     folder: &Path,
     force: bool,
     progress: Progress<'_>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     if Transition::Adopting.folder(&volume.dir)?.is_some() {
         super::move_in::abandon(volume, &Folder::open(folder).map_err(cannot("open", folder))?)?;
     }
@@ -72,7 +72,7 @@ pub(crate) fn prepare(
 }
 
 /// Lets the next session drop local blocks without downloading them again.
-pub(crate) fn become_cache(volume: &Path) -> Result<(), Failure> {
+pub(crate) fn become_cache(volume: &Path) -> Result<()> {
     let config = Settings::load(volume).map_err(failed)?;
     if config.backends.is_empty() || config.store.role == LocalRole::Cache {
         return Ok(());
@@ -82,7 +82,7 @@ pub(crate) fn become_cache(volume: &Path) -> Result<(), Failure> {
 }
 
 /// Adds the live tree to the ledger. Returns the size of its largest file.
-fn list(volume: &Volume, ledger: &Ledger) -> Result<u64, Failure> {
+fn list(volume: &Volume, ledger: &Ledger) -> Result<u64> {
     let mut largest = 0;
     ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
     ledger.top_down(|row| {
@@ -114,10 +114,9 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<u64, Failure> {
     Ok(largest)
 }
 
-fn check_space(volume: &Volume, folder: &Path, bytes: u64, largest: u64) -> Result<(), Failure> {
+fn check_space(volume: &Volume, folder: &Path, bytes: u64, largest: u64) -> Result<()> {
     let device = |path: &Path| Ok(fs::metadata(path).map_err(cannot("examine", path))?.dev());
-    let devices: Result<HashSet<u64>, Failure> =
-        [folder, &volume.dir].map(device).into_iter().collect();
+    let devices: Result<HashSet<u64>> = [folder, &volume.dir].map(device).into_iter().collect();
     let stored = volume.store.usage().map_err(failed)?.used_bytes;
     let freed = if devices?.len() == 1 { stored } else { 0 };
     // The volume's own reserves and metadata have taken a part of the reserve of the adoption.
@@ -133,7 +132,7 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, largest: u64) -> Resu
     )))
 }
 
-fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>, Failure> {
+fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
     let mut roots = Vec::new();
     for item in items {
         let record = volume.namespace.inode(item.inode().map_err(failed)?).map_err(failed)?;
@@ -143,11 +142,7 @@ fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>, Failure> {
 }
 
 /// Writes the files that [`prepare`] has listed, or continues to.
-pub(crate) fn leave(
-    volume: &Volume,
-    folder: &Path,
-    progress: Progress<'_>,
-) -> Result<Moved, Failure> {
+pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let ledger = Ledger::open(&volume.dir)?;
     make_writable(folder).map_err(cannot("change", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
@@ -181,7 +176,7 @@ struct Departure<'d> {
 }
 
 impl<'d> Departure<'d> {
-    fn run(&mut self) -> Result<(), Failure> {
+    fn run(&mut self) -> Result<()> {
         let ledger = self.ledger;
         let top = self.folder.path.clone();
         self.clear_work_directory().map_err(cannot("clean up", &top))?;
@@ -214,11 +209,10 @@ impl<'d> Departure<'d> {
         if self.failed.is_empty() {
             return Ok(());
         }
-        let text = format!("these files are still only in the volume:{}", self.failed);
-        Err(Failure::new(ErrorCode::Damaged, text))
+        Err(damaged(format!("these files are still only in the volume:{}", self.failed)))
     }
 
-    fn sync(&self) -> Result<(), Failure> {
+    fn sync(&self) -> Result<()> {
         self.folder.sync().map_err(cannot("sync", &self.folder.path))
     }
 
@@ -277,7 +271,7 @@ impl<'d> Departure<'d> {
 
     /// Records the failure of one file, so that it does not keep the others in the volume. Returns
     /// whether `result` is a success.
-    fn confine(&mut self, item: &Item, result: io::Result<()>) -> Result<bool, Failure> {
+    fn confine(&mut self, item: &Item, result: io::Result<()>) -> Result<bool> {
         let Err(error) = result else { return Ok(true) };
         let shown = self.folder.path.join(item.first().path());
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
@@ -292,7 +286,7 @@ impl<'d> Departure<'d> {
         PlainFiles { vfs: &self.volume.vfs, folder: self.folder, work: self.work }
     }
 
-    fn write_batch(&mut self, items: &[Item]) -> Result<(), Failure> {
+    fn write_batch(&mut self, items: &[Item]) -> Result<()> {
         let plain = self.plain_files();
         let done = AtomicU64::new(self.meter.done);
         let write = |item: &Item| {
@@ -358,7 +352,7 @@ impl<'d> Departure<'d> {
     }
 
     /// Frees the local blocks of the items whose plain copies are durable.
-    fn drop_blocks(&self) -> Result<(), Failure> {
+    fn drop_blocks(&self) -> Result<()> {
         let mut pending = HashSet::new();
         let discard = |roots: HashSet<Cid>| self.volume.evictor.discard(&roots).map_err(failed);
         self.ledger.each_batch(State::Copied, |items| {

@@ -20,8 +20,8 @@ use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::report::cannot;
 use super::survey::stays;
 use crate::metadata::{DentryRecord, MetadataError};
-use crate::protocol::failure::{Failure, failed};
 use crate::runtime::{UseKind, failpoint, has_writer, rename_new, uses_below};
+use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name, Suggestion};
 use crate::vfs::Vfs;
 use crate::volume::Volume;
@@ -98,12 +98,12 @@ pub(super) struct Originals<'o> {
 
 impl Originals<'_> {
     /// Adds the action and the link's path to an error.
-    pub fn at<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T, Failure> {
+    pub fn at<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T> {
         result.map_err(|error| cannot(action, &self.folder.path.join(link.path()))(error))
     }
 
     /// Returns the inode that has all the names of an item's copy.
-    pub fn copy_of(&self, item: &Item) -> Result<Option<Ino>, Failure> {
+    pub fn copy_of(&self, item: &Item) -> Result<Option<Ino>> {
         let mut inodes = BTreeSet::new();
         for link in &item.links {
             let found = find(self.volume, link.parent, &link.copy_name);
@@ -113,7 +113,7 @@ impl Originals<'_> {
     }
 
     /// Unlinks a copy that is incomplete or out of date.
-    pub fn discard_copy(&self, link: &Link) -> Result<(), Failure> {
+    pub fn discard_copy(&self, link: &Link) -> Result<()> {
         let vfs = &self.volume.vfs;
         let discard = || {
             let Some(copy) = find(self.volume, link.parent, &link.copy_name)? else {
@@ -126,7 +126,7 @@ impl Originals<'_> {
     }
 
     /// Discards the copies of all items in `state`.
-    pub fn discard_all(&self, state: State) -> Result<(), Failure> {
+    pub fn discard_all(&self, state: State) -> Result<()> {
         self.ledger.each_batch(state, |items| {
             items.iter().flat_map(|item| &item.links).try_for_each(|link| self.discard_copy(link))
         })?;
@@ -134,7 +134,7 @@ impl Originals<'_> {
     }
 
     /// Counts the names that another program has deleted or renamed since they were copied.
-    pub fn count_missing(&self) -> Result<u64, Failure> {
+    pub fn count_missing(&self) -> Result<u64> {
         let mut missing = 0;
         self.ledger.each_batch(State::Copied, |items| {
             for link in items.iter().flat_map(|item| &item.links) {
@@ -148,8 +148,8 @@ impl Originals<'_> {
     }
 
     /// Discards the copies whose originals have other attributes now, or are gone.
-    pub fn discard_outdated(&self) -> Result<(), Failure> {
-        let is_current = |item: &Item| -> Result<bool, Failure> {
+    pub fn discard_outdated(&self) -> Result<()> {
+        let is_current = |item: &Item| -> Result<bool> {
             let Some(copy) = self.copy_of(item)? else { return Ok(false) };
             let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
             let Link { directory, name, .. } = item.first();
@@ -170,7 +170,7 @@ impl Originals<'_> {
 
     /// Returns the attributes that a directory had before any removal changed them, and records
     /// them on the first call. `None` means that another program has removed the directory.
-    pub fn directory_attributes(&self, row: &DirectoryRow) -> Result<Option<Attributes>, Failure> {
+    pub fn directory_attributes(&self, row: &DirectoryRow) -> Result<Option<Attributes>> {
         if let Some(saved) = row.attributes()? {
             return Ok(Some(saved));
         }
@@ -185,13 +185,13 @@ impl Originals<'_> {
         action: &str,
         path: &Path,
         work: impl FnOnce(&Path) -> io::Result<T>,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>> {
         if_present(self.folder.directory(path).and_then(|directory| work(&directory.itself())))
             .map_err(cannot(action, &self.folder.path.join(path)))
     }
 
     /// Records that the items are being removed, and makes their directories writable.
-    fn begin_removal(&self, items: &[Item]) -> Result<Directory, Failure> {
+    fn begin_removal(&self, items: &[Item]) -> Result<Directory> {
         let links = items.iter().flat_map(|item| &item.links);
         let mut directories = Vec::from_iter(self.ledger.top()?);
         for id in links.map(|link| link.directory_id).collect::<BTreeSet<_>>() {
@@ -208,7 +208,7 @@ impl Originals<'_> {
         self.folder.work_directory(&resume).map_err(cannot("write to", &self.folder.path))
     }
 
-    fn set_aside<'i>(&self, item: &'i Item, work: &Directory) -> Result<SetAside<'i>, Failure> {
+    fn set_aside<'i>(&self, item: &'i Item, work: &Directory) -> Result<SetAside<'i>> {
         let copy = self.copy_of(item)?;
         let mut aside = SetAside { item, moved: Vec::new(), missing: Vec::new(), copy };
         for link in &item.links {
@@ -230,7 +230,7 @@ impl Originals<'_> {
     }
 
     /// Returns the names of an item that are in the work directory to their directories.
-    fn put_back(&self, item: &Item, work: &Directory) -> Result<(), Failure> {
+    fn put_back(&self, item: &Item, work: &Directory) -> Result<()> {
         let mut returned = None;
         for link in &item.links {
             let from = work.entry(link.work_name());
@@ -253,7 +253,7 @@ impl Originals<'_> {
     }
 
     /// Empties the work directory after an interruption or an error.
-    pub fn put_all_back(&self) -> Result<(), Failure> {
+    pub fn put_all_back(&self) -> Result<()> {
         let work = if_present(self.folder.directory(Path::new(WORK_DIRECTORY)));
         let Some(work) = work.map_err(cannot("read", &self.folder.path))? else { return Ok(()) };
         self.ledger.each_batch(State::Removing, |items| {
@@ -262,7 +262,7 @@ impl Originals<'_> {
     }
 
     /// Removes the unchanged originals of `items`, which were in `state`, and forgets all of them.
-    pub fn remove(&self, items: &[Item], state: State) -> Result<(), Failure> {
+    pub fn remove(&self, items: &[Item], state: State) -> Result<()> {
         let work = self.begin_removal(items)?;
         let aside = items.iter().map(|item| self.set_aside(item, &work));
         let aside: Vec<SetAside<'_>> = aside.collect::<Result<_, _>>()?;
@@ -298,7 +298,7 @@ impl Originals<'_> {
     }
 
     /// Removes the empty directories. Returns whether the folder is empty then.
-    pub fn remove_directories(&self) -> Result<bool, Failure> {
+    pub fn remove_directories(&self) -> Result<bool> {
         self.ledger
             .top_down(|row| self.in_directory("change", &row.path, make_writable).map(drop))?;
         self.ledger.bottom_up(|row| {

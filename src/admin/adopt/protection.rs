@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use crate::admin::status::summary::Diagnosis;
 use crate::content::inline_block;
 use crate::metadata::CopyRecord;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::machine::{Job, Places, Standing};
 use crate::replication::{Level, Patience, Policy};
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{BackendId, Cid, Timestamp};
 use crate::volume::Volume;
 use crate::volume::safety::{Assessor, same_disk_backends};
@@ -24,7 +24,7 @@ fn protects(places: &Places, id: &BackendId) -> bool {
         && same_disk_backends(places).all(|backend| backend.id != *id)
 }
 
-fn unprotected(volume: &Volume, what: &str) -> Failure {
+fn unprotected(volume: &Volume, what: &str) -> Error {
     let stats = volume.namespace.stats();
     let backends = volume.registry.statuses();
     let safety = Assessor::new(volume).assess();
@@ -32,7 +32,7 @@ fn unprotected(volume: &Volume, what: &str) -> Failure {
     let cause = verdict.next_step.map(|step| format!(". {}\nhint: {step}", verdict.summary));
     let text =
         format!("no reachable backend on another disk has {what}{}", cause.unwrap_or_default());
-    Failure::new(ErrorCode::Degraded, text)
+    Error::new(ErrorCode::Degraded, text)
 }
 
 struct Pending {
@@ -44,7 +44,7 @@ struct Pending {
 
 impl Pending {
     /// Returns whether a verified copy exists, and otherwise requests a verification.
-    fn advance(&mut self, volume: &Volume, places: &Places) -> Result<bool, Failure> {
+    fn advance(&mut self, volume: &Volume, places: &Places) -> Result<bool> {
         let Some(record) = volume.namespace.content(&self.root).map_err(failed)? else {
             return Ok(false);
         };
@@ -75,7 +75,7 @@ impl Pending {
 
 /// Waits until each content has a verified copy on a backend. Gives up when no work on them has run
 /// for `replication.level_deadline_s`.
-pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<(), Failure> {
+pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
     let stored: HashSet<Cid> =
         roots.iter().filter(|root| inline_block(root).is_none()).copied().collect();
     let now = volume.clock.now();
@@ -115,7 +115,7 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<(), Failu
 }
 
 /// Waits until a backend has a checkpoint of the present names and attributes. Returns that backend.
-pub(super) fn await_names(volume: &Volume) -> Result<BackendId, Failure> {
+pub(super) fn await_names(volume: &Volume) -> Result<BackendId> {
     let checkpointer = &volume.checkpointer;
     let sequence = checkpointer.write_local().map_err(failed)?;
     let policy = Policy { level: Level::All, ..Policy::default() };

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::ProgressReport;
+use crate::types::error::{Error, failed};
 use crate::types::{grouped, printable};
 
 const MAX_LISTED: usize = 10;
@@ -75,6 +75,6 @@ impl Meter<'_> {
 }
 
 /// Returns a function that says which action failed on which path.
-pub(super) fn cannot<E: Display>(action: &str, path: &Path) -> impl FnOnce(E) -> Failure {
+pub(super) fn cannot<E: Display>(action: &str, path: &Path) -> impl FnOnce(E) -> Error {
     move |error| failed(printable(&format!("cannot {action} {}: {error}", path.display())))
 }

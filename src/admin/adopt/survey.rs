@@ -13,10 +13,10 @@ use super::contents::stored_bytes;
 use super::folder::{Directory, Folder, WORK_DIRECTORY, if_present, open_for_reading};
 use super::ledger::{DirectoryRow, Ledger};
 use super::report::{Findings, cannot};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::runtime::{FileUse, Mount, UseKind, has_writer, uses_below};
 use crate::types::Name;
+use crate::types::error::{Result, busy, failed};
 
 const STICKY: u32 = 0o1000;
 
@@ -40,7 +40,7 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// Examines the canonical path `folder` without changing anything.
-    pub fn of(folder: &Path, progress: Progress<'_>) -> Result<Self, Failure> {
+    pub fn of(folder: &Path, progress: Progress<'_>) -> Result<Self> {
         let folder = Folder::open(folder).map_err(cannot("open", folder))?;
         Self::into_ledger(&folder, &Ledger::temporary()?, progress)
     }
@@ -50,7 +50,7 @@ impl Survey {
         folder: &Folder,
         ledger: &Ledger,
         progress: Progress<'_>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         let mounts = Mount::all().map_err(failed)?.into_iter().map(|mount| mount.point);
         let mut walk = Walk {
             folder,
@@ -69,7 +69,7 @@ impl Survey {
         Ok(walk.survey)
     }
 
-    pub fn refuse_obstacles(&self) -> Result<(), Failure> {
+    pub fn refuse_obstacles(&self) -> Result<()> {
         if self.obstacles.is_empty() {
             return Ok(());
         }
@@ -79,15 +79,14 @@ impl Survey {
         )))
     }
 
-    pub fn refuse_writers(&self) -> Result<(), Failure> {
+    pub fn refuse_writers(&self) -> Result<()> {
         if self.writers.is_empty() {
             return Ok(());
         }
-        let text = format!(
+        Err(busy(format!(
             "files of the folder are open for writing:{}\nhint: close these programs",
             self.writers
-        );
-        Err(Failure::new(ErrorCode::Busy, text))
+        )))
     }
 }
 
@@ -112,7 +111,7 @@ struct Entry {
 }
 
 impl Walk<'_> {
-    fn list(&mut self, row: &DirectoryRow) -> Result<(), Failure> {
+    fn list(&mut self, row: &DirectoryRow) -> Result<()> {
         let shown = self.folder.path.join(&row.path);
         let opened = self.folder.directory(&row.path).and_then(|directory| {
             Ok((fs::read_dir(directory.itself())?, fs::metadata(directory.itself())?, directory))
@@ -191,7 +190,7 @@ impl Walk<'_> {
         Ok(Entry { metadata, bytes })
     }
 
-    fn add(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<(), Failure> {
+    fn add(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<()> {
         let Entry { metadata, bytes } = entry;
         let inode = (metadata.nlink() > 1).then(|| metadata.ino());
         self.ledger.add_link(directory, name, inode, *bytes)?;

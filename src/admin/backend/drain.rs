@@ -4,17 +4,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::pace_suffix;
 use crate::metadata::EventKind;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
     DrainBackend, DrainPreview, DrainReport, PreviewDrain,
 };
 use crate::protocol::operations::pins::BackendTotals;
 use crate::replication::machine::{Content, Job, Places, Plan, forecast};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{BackendId, counted};
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
@@ -32,13 +31,13 @@ const PAGE: usize = 1024;
 const MAX_LISTED_PATHS: usize = 5;
 
 impl Operation for PreviewDrain {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<DrainPreview, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<DrainPreview> {
         preview(volume, &known_backend(volume, &self.id)?, progress)
     }
 }
 
 /// Runs the planner on every pin of a backend as if the backend were draining.
-fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<DrainPreview, Error> {
+fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<DrainPreview> {
     let machine = volume.replicator.machine();
     let mut locations = Places::clone(&machine.places());
     for location in &mut locations.all {
@@ -97,7 +96,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
         }
         progress(ProgressReport { what: "copies checked".into(), done: preview.copies, total });
         if volume.shutdown.is_triggered() {
-            return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+            return Err(busy("the volume is being unmounted"));
         }
     }
     preview.destinations = destinations.into_values().collect();
@@ -107,10 +106,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
 }
 
 impl Operation for DrainBackend {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<DrainReport, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<DrainReport> {
         set_draining(volume, &self, client, progress)
     }
 }
@@ -121,7 +117,7 @@ pub(crate) fn set_draining(
     request: &DrainBackend,
     client: i32,
     progress: Progress<'_>,
-) -> Result<DrainReport, Error> {
+) -> Result<DrainReport> {
     let DrainBackend { ref id, stop, wait } = *request;
     let id = known_backend(volume, id)?;
     let record = {
@@ -150,7 +146,7 @@ fn wait_until_empty(
     id: &BackendId,
     client: i32,
     progress: Progress<'_>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let total = replica_count(volume, id);
     let (mut last, mut progressed_at) = (total, Instant::now());
     loop {
@@ -178,7 +174,7 @@ fn wait_until_empty(
 }
 
 /// Returns the first queue error that mentions the backend, formatted as a message suffix.
-fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String, Error> {
+fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String> {
     let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
     let mut errors = rows.into_iter().map(|(_, row)| row.last_error);
     let first = errors.find(|error| error.contains(id.as_str()));

@@ -4,14 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation};
 use crate::admin::pin::batch::pace_suffix;
 use crate::backends::BackendSpec;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
 use crate::replication::{CatchUp, Ejection};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{BackendId, Suggestion, counted, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::unknown_backend;
@@ -24,10 +23,7 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_PASSES: usize = 3;
 
 impl Operation for EjectBackend {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<EjectedBackend, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<EjectedBackend> {
         let spec = find_disk(volume, &self.id)?;
         let id = &spec.id;
         let path = spec.path().ok_or_else(|| {
@@ -63,7 +59,7 @@ impl Operation for EjectBackend {
 
 /// Finds a backend by its id, or else by the name or path of its disk. Of disks that take turns at
 /// that path, the one that is plugged in is meant.
-fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec, Error> {
+fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec> {
     let specs = volume.registry.specs();
     if let Some(spec) = specs.iter().find(|spec| spec.id.as_str() == name) {
         return Ok(spec.clone());
@@ -74,7 +70,7 @@ fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec, Error> {
     };
     let mut found: Vec<_> = specs.iter().filter(is_named).collect();
     if found.is_empty() {
-        return Err(unknown_backend(name, specs.iter().map(|spec| spec.id.as_str())).into());
+        return Err(unknown_backend(name, specs.iter().map(|spec| spec.id.as_str())));
     }
     if found.len() > 1 {
         found.retain(|spec| {
@@ -117,7 +113,7 @@ impl Ejector<'_> {
         status.map(|status| status.last_error).filter(|error| !error.is_empty())
     }
 
-    fn require_reachable(&self) -> Result<(), Error> {
+    fn require_reachable(&self) -> Result<()> {
         if self.volume.registry.get(self.id).is_some() {
             return Ok(());
         }
@@ -131,7 +127,7 @@ impl Ejector<'_> {
         Err(self.incomplete(&cause))
     }
 
-    fn pause(&self) -> Result<(), Error> {
+    fn pause(&self) -> Result<()> {
         if self.volume.shutdown.wait(POLL_INTERVAL) {
             return Err(failed("the volume is being closed"));
         }
@@ -139,7 +135,7 @@ impl Ejector<'_> {
     }
 
     /// Stores everything on the disk that was written before the call.
-    fn update(&self, progress: Progress<'_>) -> Result<(), Error> {
+    fn update(&self, progress: Progress<'_>) -> Result<()> {
         let Self { volume, id, .. } = *self;
         if !volume.checkpointer.await_backend(id) {
             let cause = volume.registry.write_refusal().or_else(|| self.last_error());
@@ -163,7 +159,7 @@ impl Ejector<'_> {
         Ok(())
     }
 
-    fn copy_files(&self, progress: Progress<'_>) -> Result<(), Error> {
+    fn copy_files(&self, progress: Progress<'_>) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let mut pass = CatchUp::new(&volume.replicator, id);
         let mut progressed_at = Instant::now();
@@ -201,7 +197,7 @@ impl Ejector<'_> {
         Err(self.incomplete(&format!("it lacks {files} ({cause})")))
     }
 
-    fn copy_metadata(&self) -> Result<(), Error> {
+    fn copy_metadata(&self) -> Result<()> {
         let checkpointer = &self.volume.checkpointer;
         let sequence = checkpointer.write_local().map_err(failed)?;
         let mut progressed_at = Instant::now();
@@ -218,7 +214,7 @@ impl Ejector<'_> {
         Ok(())
     }
 
-    fn close(&self, path: &Path, releases_claim: bool) -> Result<(), Error> {
+    fn close(&self, path: &Path, releases_claim: bool) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let marker = volume.registry.markers().get(id).copied();
         volume.registry.eject(id, Ejection::new(path.to_owned(), marker), |backend| {
@@ -231,10 +227,9 @@ impl Ejector<'_> {
         let start = Instant::now();
         while has_open_files(&path).map_err(failed)? {
             if start.elapsed() >= STALL_TIMEOUT {
-                let text = format!(
+                return Err(busy(format!(
                     "a call to backend \"{id}\" has not returned; check whether its disk is hung"
-                );
-                return Err(Error::new(ErrorCode::Busy, text));
+                )));
             }
             self.pause()?;
         }

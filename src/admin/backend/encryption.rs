@@ -5,7 +5,6 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
@@ -16,6 +15,7 @@ use crate::protocol::operations::backend::keys::{
     EditKeys, EditedKeys, EncryptedBackend, ListEncrypted, SyncKeys,
 };
 use crate::types::BackendId;
+use crate::types::error::{Result, failed, usage};
 use crate::volume::backend::keys;
 use crate::volume::workers::encryption::{needs_pass, pass};
 use crate::volume::workers::recovery_check::RecoveryCheck;
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PASSES: u64 = 5;
 
 /// Stores the keyring on an existing backend, so that it can be opened with `encrypt=1`.
-pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<(), Error> {
+pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()> {
     let id = &spec.id;
     if let Some(backend) = volume.registry.get(id) {
         let names = volume.bridge.wait_unless_stalled(LISTING_DEADLINE, backend.names("volumes/"));
@@ -44,8 +44,7 @@ pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()
             )));
         }
     }
-    Ok(keys::start_conversion(spec, &KeyStore::of_volume(&volume.dir))
-        .map_err(keys::key_failure)?)
+    keys::start_conversion(spec, &KeyStore::of_volume(&volume.dir)).map_err(keys::key_failure)
 }
 
 /// Waits until nothing uses the unencrypted handle of a backend. Blocks that a slower upload still
@@ -59,7 +58,7 @@ pub(super) fn await_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
 }
 
 /// Refuses to move the copies of an encrypted backend to a URL that does not mention encryption.
-pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> Result<(), Error> {
+pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> Result<()> {
     let (specs, new) = (volume.registry.specs(), BackendSpec::parse(url, &[]).map_err(usage)?);
     let is_encrypted = |spec: &BackendSpec| spec.id == *old && spec.is_encrypted();
     let is_known = specs.iter().any(|spec| spec.is_same_backend(&new) && spec.is_encrypted());
@@ -81,13 +80,13 @@ pub(crate) fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<Encryp
 }
 
 impl Operation for ListEncrypted {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<EncryptedBackend>, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<EncryptedBackend>> {
         Ok(remembered_states(&volume.dir, &volume.registry.specs()))
     }
 }
 
 impl Operation for EditKeys {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<EditedKeys, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<EditedKeys> {
         // The copy of the volume that has taken over would never see the change.
         volume.registry.refuse_if_fenced().map_err(failed)?;
         KeyStore::of_volume(&volume.dir).apply(&self.edit).map_err(keys::key_failure)?;
@@ -100,7 +99,7 @@ impl Operation for SyncKeys {
     fn run(
         self,
         Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<Vec<EncryptedBackend>, Error> {
+    ) -> Result<Vec<EncryptedBackend>> {
         if let Some(change) = &self.change {
             record_event(volume, EventKind::SettingChanged, "keys", change);
         }

@@ -6,12 +6,10 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::{pace_suffix, some_of};
 use crate::metadata::{ContentRecord, EventKind, PinState};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
 use crate::protocol::operations::backend::membership::{
@@ -19,6 +17,7 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
@@ -68,11 +67,7 @@ impl Scope {
     }
 
     /// Calls `visit` with the pins in this scope, one page at a time.
-    fn each(
-        &self,
-        volume: &Volume,
-        visit: &mut dyn FnMut(&[Cid]) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    fn each(&self, volume: &Volume, visit: &mut dyn FnMut(&[Cid]) -> Result<()>) -> Result<()> {
         match self {
             Self::All | Self::At(_) | Self::Surplus => {
                 let mut after = None;
@@ -93,7 +88,7 @@ impl Scope {
                         .collect();
                     visit(&roots)?;
                     if volume.shutdown.is_triggered() {
-                        return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+                        return Err(busy("the volume is being unmounted"));
                     }
                 }
             }
@@ -122,10 +117,7 @@ impl Scope {
 }
 
 impl Operation for Heal {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<HealReport, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<HealReport> {
         let scope = match (self.backend.as_deref(), self.path.as_deref()) {
             (Some(id), None) => Scope::At(known_backend(volume, id)?),
             (backend, Some(path)) => {
@@ -157,10 +149,7 @@ impl Operation for Heal {
 }
 
 impl Operation for Trim {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<HealReport, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<HealReport> {
         heal_scope(
             volume,
             &Scope::Surplus,
@@ -175,7 +164,7 @@ fn heal_scope(
     scope: &Scope,
     wait: Option<Interruption>,
     progress: Progress<'_>,
-) -> Result<HealReport, Error> {
+) -> Result<HealReport> {
     let mut found = Ailing::default();
     scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut found).map_err(failed))?;
     let first = found.clone();
@@ -199,7 +188,7 @@ fn response(
     first: &Ailing,
     now: &Ailing,
     waited: bool,
-) -> Result<HealReport, Error> {
+) -> Result<HealReport> {
     let below_min = if waited { now.below_min } else { now.stays_below_min() };
     let examples = now.stuck.values().flat_map(|stuck| stuck.first.iter().take(MAX_LISTED_PATHS));
     let paths = volume.paths.paths(examples.copied()).map_err(failed)?;
@@ -248,7 +237,7 @@ fn wait_until_healed(
     first: &Ailing,
     interruption: &Interruption,
     progress: Progress<'_>,
-) -> Result<Ailing, Error> {
+) -> Result<Ailing> {
     let (mut last, mut progressed_at) = ((Ailing::default(), 0), Instant::now());
     loop {
         volume.replicator.flush_batches();
@@ -280,7 +269,7 @@ impl Operation for RecoverBackend {
     fn run(
         self,
         Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<RecoveredBackend, Error> {
+    ) -> Result<RecoveredBackend> {
         let id = known_backend(volume, &self.id)?;
         volume.replicator.recover_backend(&id).map_err(|error| {
             let text = format!(
@@ -344,7 +333,7 @@ impl Operation for RecoverBackend {
 }
 
 impl Operation for SetReadOnly {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState> {
         let (id, off) = (known_backend(volume, &self.id)?, self.off);
         volume.replicator.set_read_only(&id, !off).map_err(failed)?;
         let detail = if off { "writable again" } else { "set manually" };

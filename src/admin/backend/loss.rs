@@ -4,12 +4,10 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::Micros;
 use crate::metadata::ContentRecord;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::backend::heal::{
     AffectedPath, BackendHealEstimate, HealCost, HealEstimate, LossReport, LossTally,
@@ -17,6 +15,7 @@ use crate::protocol::operations::backend::heal::{
 };
 use crate::replication::Policy;
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
+use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, Cid, Ino};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
@@ -31,7 +30,7 @@ const MAX_LISTED_PATHS: usize = 20;
 const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
 impl Operation for SimulateLoss {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<LossReport, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<LossReport> {
         let mut gone: Vec<BackendId> = Vec::new();
         for id in &self.ids {
             let local = BackendId::local();
@@ -57,7 +56,7 @@ impl Operation for SimulateLoss {
                 total: Some(total),
             });
             if volume.shutdown.is_triggered() {
-                return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+                return Err(busy("the volume is being unmounted"));
             }
         }
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
@@ -80,7 +79,7 @@ fn harm_name(harm: Harm) -> &'static str {
 pub(super) fn paths(
     volume: &Volume,
     wanted: &HashMap<Cid, Harm>,
-) -> Result<(Vec<(Harm, String)>, bool), Error> {
+) -> Result<(Vec<(Harm, String)>, bool)> {
     let Some(worst) = wanted.values().min().copied() else { return Ok((Vec::new(), true)) };
     let enough = wanted.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
     let (mut found, mut searched): (Vec<(Harm, Ino)>, u64) = (Vec::new(), 0);

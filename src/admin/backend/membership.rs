@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::some_of;
@@ -15,7 +14,6 @@ use crate::archive::Shelf;
 use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, ChangedBackend, EjectBackend, ImportBackend,
@@ -25,6 +23,7 @@ use crate::replication::BackendNote;
 use crate::replication::loss::Harm;
 use crate::replication::machine::{Member, Standing};
 use crate::replication::{BlockSource, block_of_folder};
+use crate::types::error::{Error, Result, busy, failed, not_found, usage};
 use crate::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
 use crate::volume::VolumeMode;
 use crate::volume::backend::membership::{Membership, clear_backend_records};
@@ -55,17 +54,13 @@ enum Addition {
 }
 
 impl Operation for AddBackend {
-    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<AddedBackend, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<AddedBackend> {
         add(volume, &self.url, mountpoint)
     }
 }
 
 /// Adds the backend at `url`. Fails if the volume already has it.
-pub(crate) fn add(
-    volume: &Volume,
-    url: &str,
-    mountpoint: Option<&Path>,
-) -> Result<AddedBackend, Error> {
+pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<AddedBackend> {
     let disk = super::rotation::prepare(volume, url, None)?;
     match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), mountpoint)? {
         Addition::Done(mut added) => {
@@ -77,14 +72,11 @@ pub(crate) fn add(
              is there but its marker is lost, run `cairn backend remove {id}` and add it again",
             readable_url(url)
         ))),
-        Addition::Known(id) => Err(Error::new(
-            ErrorCode::Usage,
-            format!(
-                "{} is already a backend of this volume, as \"{id}\"; `cairn backend set {id}` \
+        Addition::Known(id) => Err(usage(format!(
+            "{} is already a backend of this volume, as \"{id}\"; `cairn backend set {id}` \
                  changes its settings",
-                readable_url(url)
-            ),
-        )),
+            readable_url(url)
+        ))),
     }
 }
 
@@ -97,11 +89,7 @@ fn shared_path_note(earlier: &BackendSpec) -> String {
 }
 
 /// Adds the backends of a mount command that the volume does not have yet.
-pub(crate) fn add_to_unmounted(
-    dir: &Path,
-    urls: &[&String],
-    start: &StartOptions,
-) -> Result<(), Failure> {
+pub(crate) fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOptions) -> Result<()> {
     let volume = Volume::start(dir, &VolumeMode::default(), start)?;
     let added = urls.iter().try_for_each(|url| {
         if let Addition::Known(id) = try_add(&volume, url, None)? {
@@ -115,7 +103,7 @@ pub(crate) fn add_to_unmounted(
     added
 }
 
-fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition, Error> {
+fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition> {
     let known = volume.registry.specs();
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
     // Of the disks that take turns at one path, the one that is plugged in is meant.
@@ -162,11 +150,10 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
         if specs.iter().any(|known| known.id == spec.id) {
-            let text = format!(
+            return Err(busy(format!(
                 "backend `{}` was just added by another request; choose another id=",
                 spec.id
-            );
-            return Err(Error::new(ErrorCode::Busy, text));
+            )));
         }
         specs.push(spec.clone());
         // An earlier backend with this id may have left rows, through an interrupted removal or a
@@ -199,7 +186,7 @@ fn relocate(
     volume: &Volume,
     spec: &BackendSpec,
     mountpoint: Option<&Path>,
-) -> Result<AddedBackend, Error> {
+) -> Result<AddedBackend> {
     let writes = volume.registry.write_refusal().is_none();
     let as_opened = if writes { spec.clone() } else { spec.read_only() };
     let opened =
@@ -239,22 +226,19 @@ fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -
 }
 
 fn unchanged(error: BackendError) -> Error {
-    let text = format!("{error}\nNothing was changed; the backend keeps its current settings");
-    Error::new(ErrorCode::Failed, text).caused_by(error)
+    failed(format!("{error}\nNothing was changed; the backend keeps its current settings"))
+        .caused_by(error)
 }
 
 impl Operation for SetBackend {
     /// If the backend cannot be opened with the new settings, nothing changes, unless it was
     /// already unreachable.
-    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<ChangedBackend, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<ChangedBackend> {
         let id = known_backend(volume, &self.id)?;
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
         let Some(spec) = specs.iter_mut().find(|spec| spec.id == id) else {
-            return Err(Error::new(
-                ErrorCode::NotFound,
-                format!("backend `{id}` was removed by another request"),
-            ));
+            return Err(not_found(format!("backend `{id}` was removed by another request")));
         };
         let changed = spec.with(&self.values).map_err(usage)?;
         let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
@@ -320,7 +304,7 @@ pub(super) fn add_or_known(
     volume: &Volume,
     url: &str,
     mountpoint: Option<&Path>,
-) -> Result<BackendId, Error> {
+) -> Result<BackendId> {
     match try_add(volume, url, mountpoint)? {
         Addition::Done(added) => Ok(added.id),
         Addition::Known(id) => Ok(id),
@@ -344,22 +328,20 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
 }
 
 impl Operation for RemoveBackend {
-    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RemovedBackend, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RemovedBackend> {
         let (id, force) = (known_backend(volume, &self.id)?, self.force);
         if volume.replicator.machine().is_moving(&id) {
-            let text = format!(
+            return Err(busy(format!(
                 "copies are being moved from or to `{id}` (see `cairn status`); wait for the \
                  move to finish, or cancel it with --stop"
-            );
-            return Err(Error::new(ErrorCode::Busy, text));
+            )));
         }
         if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
-            let text = format!(
+            return Err(busy(format!(
                 "cannot remove `{id}`: it is the only backend and the local store is a cache, so \
                  nothing would keep written data. Add another backend first, or make the local \
                  store a replica (`cairn mount --local-role replica`)"
-            );
-            return Err(Error::new(ErrorCode::Busy, text));
+            )));
         }
         // Find the pins that have no verified, readable replica elsewhere.
         let locations = volume.replicator.machine().places();
@@ -392,12 +374,11 @@ impl Operation for RemoveBackend {
                 [] => String::new(),
                 shown => format!(" ({})", some_of(shown, last_copies)),
             };
-            let text = format!(
+            return Err(busy(format!(
                 "backend `{id}` holds the last verified copy of {}{named}; move its copies first \
                  (`cairn backend drain {id} --wait`), or use --force to abandon them",
                 counted(last_copies, "file", "files")
-            );
-            return Err(Error::new(ErrorCode::Busy, text));
+            )));
         }
         Membership::new(volume).forget(&id)?;
         let editor = NameEditor::new(mountpoint.map(std::path::Path::to_owned));
@@ -414,7 +395,7 @@ impl Operation for RemoveBackend {
 }
 
 impl Operation for ImportBackend {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<AdoptionReport, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<AdoptionReport> {
         let (id, dry_run) = (known_backend(volume, &self.id)?, self.dry_run);
         let folder = self.folder.map(|bytes| PathBuf::from(OsStr::from_bytes(&bytes)));
         let archives = folder.as_deref().map(|folder| {
@@ -423,8 +404,7 @@ impl Operation for ImportBackend {
                 progress(ProgressReport { what, done: blocks, total: None });
             };
             Shelf::open(folder, &mut read).map_err(|error| {
-                let text = format!("{}: {error}", folder.display());
-                Error::new(ErrorCode::NotFound, text).caused_by(error)
+                not_found(format!("{}: {error}", folder.display())).caused_by(error)
             })
         });
         let archives = archives.transpose()?.unwrap_or_default();
@@ -442,11 +422,8 @@ impl Operation for ImportBackend {
             progress(ProgressReport { what, done: so_far.looked, total: Some(total) });
         });
         let found = found.map_err(|error| {
-            Error::new(
-                ErrorCode::Failed,
-                format!("{error}; copies adopted so far are kept; run the command again"),
-            )
-            .caused_by(error)
+            failed(format!("{error}; copies adopted so far are kept; run the command again"))
+                .caused_by(error)
         })?;
         if found.adopted > 0 && !dry_run {
             let detail = format!(

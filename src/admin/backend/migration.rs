@@ -8,11 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::membership;
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::pace_suffix;
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
     Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend, plain_reason,
@@ -20,6 +18,7 @@ use crate::protocol::operations::backend::migration::{
 use crate::protocol::operations::status::report::Move;
 use crate::replication::machine::MoveReport;
 use crate::runtime::failpoint;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
 use crate::types::{BackendId, ByteSize, counted};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
@@ -71,15 +70,12 @@ fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
 }
 
 impl Operation for Migrate {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<MigrationReport, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<MigrationReport> {
         let options = MigrationOptions { wait: self.wait, dry_run: self.dry_run, stop: self.stop };
         let from = known_backend(volume, &self.from)?;
         let to = known_backend(volume, &self.to)?;
         if from == to {
-            return Err(Error::new(ErrorCode::Usage, "FROM and TO are the same backend"));
+            return Err(usage("FROM and TO are the same backend"));
         }
         let below = self.path.map(|path| resolve(volume, &path)).transpose()?.map(|(ino, _)| ino);
         let job = MoveRecord {
@@ -96,10 +92,7 @@ impl Operation for Migrate {
 }
 
 impl Operation for Rebalance {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<RebalanceReport, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<RebalanceReport> {
         let options = MigrationOptions { wait: self.wait, dry_run: self.dry_run, stop: self.stop };
         let job = MoveRecord {
             kind: MoveKind::Rebalance,
@@ -129,7 +122,7 @@ impl Operation for ReplaceBackend {
     fn run(
         self,
         Context { volume, mountpoint, client, progress, .. }: Context<'_>,
-    ) -> Result<MigrationReport, Error> {
+    ) -> Result<MigrationReport> {
         let options = MigrationOptions { wait: self.wait, dry_run: false, stop: self.stop };
         let old = known_backend(volume, &self.old)?;
         let known = volume.replicator.machine().moves();
@@ -139,14 +132,12 @@ impl Operation for ReplaceBackend {
         let job = match (running, self.url.as_deref()) {
             (Some((_, record, _)), _) => record,
             (None, _) if options.stop => {
-                let text = format!("`{old}` is not being replaced");
-                return Err(Error::new(ErrorCode::NotFound, text));
+                return Err(not_found(format!("`{old}` is not being replaced")));
             }
             (None, None) => {
-                let text = format!(
+                return Err(usage(format!(
                     "`{old}` is not being replaced; give the URL of the replacement backend"
-                );
-                return Err(Error::new(ErrorCode::Usage, text));
+                )));
             }
             (None, Some(url)) => {
                 refuse_overlapping_job(volume, &[&old])?;
@@ -155,7 +146,7 @@ impl Operation for ReplaceBackend {
                 super::encryption::check_replacement(volume, &old, url)?;
                 let new = membership::add_or_known(volume, url, mountpoint)?;
                 if new == old {
-                    return Err(Error::new(ErrorCode::Usage, "OLD and NEW are the same backend"));
+                    return Err(usage("OLD and NEW are the same backend"));
                 }
                 failpoint::reach("daemon.replace.added");
                 MoveRecord {
@@ -174,7 +165,7 @@ impl Operation for ReplaceBackend {
 }
 
 /// Fails if another job involves these backends. Two such jobs could move replicas back and forth.
-fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<(), Error> {
+fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
     let moves = volume.replicator.machine().moves();
     let other = moves.iter().find(|(_, record, _)| {
         let involved =
@@ -182,12 +173,11 @@ fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<(), Err
         ids.is_empty() || record.kind == MoveKind::Rebalance || ids.iter().any(involved)
     });
     other.map_or(Ok(()), |(_, record, _)| {
-        let text = format!(
+        Err(busy(format!(
             "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it with \
              --stop",
             job_name(record)
-        );
-        Err(Error::new(ErrorCode::Busy, text))
+        )))
     })
 }
 
@@ -201,7 +191,7 @@ fn execute(
     options: MigrationOptions,
     client: i32,
     progress: Progress<'_>,
-) -> Result<MigrationReport, Error> {
+) -> Result<MigrationReport> {
     let machine = volume.replicator.machine();
     if options.dry_run {
         let report = machine.survey_move(&job).map_err(failed)?;
@@ -210,8 +200,7 @@ fn execute(
     let known = machine.moves().into_iter().find(|(_, record, _)| is_same_job(record, &job));
     if options.stop {
         let Some((number, record, report)) = known else {
-            let text = format!("no `{}` is in progress", job_name(&job));
-            return Err(Error::new(ErrorCode::NotFound, text));
+            return Err(not_found(format!("no `{}` is in progress", job_name(&job))));
         };
         volume.replicator.end_move(number, &record).map_err(failed)?;
         record_event(volume, EventKind::MoveFinished, &job_name(&record), "stopped manually");
@@ -249,7 +238,7 @@ fn wait_until_moved(
     job: &MoveRecord,
     client: i32,
     progress: Progress<'_>,
-) -> Result<MigrationReport, Error> {
+) -> Result<MigrationReport> {
     // A daemon has a migration thread. An offline command must run the steps itself.
     let offline_worker = (!volume.is_served()).then(|| MigrationWorker::new(volume));
     let (mut last, mut progressed_at, mut most) = (None, Instant::now(), 0);

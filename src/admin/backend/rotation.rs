@@ -7,10 +7,10 @@ use std::path::Path;
 
 use url::Url;
 
-use crate::admin::error::{Error, failed, usage};
 use crate::backends::open::open_plain;
 use crate::backends::{BackendSpec, Unplugged, disk_id, marker_at, mount_point_of, pinned_disk};
 use crate::config::Config;
+use crate::types::error::{Result, failed, usage};
 use crate::types::{BackendId, printable};
 use crate::volume::Volume;
 
@@ -27,7 +27,7 @@ pub(super) fn prepare(
     volume: &Volume,
     url: &str,
     replaced: Option<&BackendId>,
-) -> Result<Option<NewDisk>, Error> {
+) -> Result<Option<NewDisk>> {
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
     let Some(path) = wanted.path().filter(|_| !wanted.options().as_is) else {
         return Ok(None);
@@ -83,7 +83,7 @@ pub(super) fn prepare(
 }
 
 /// Refuses an empty mountpoint, which looks like a blank disk.
-fn require_mounted_disk(path: &Path, volume: &Path, known: &BackendId) -> Result<(), Error> {
+fn require_mounted_disk(path: &Path, volume: &Path, known: &BackendId) -> Result<()> {
     let point = mount_point_of(path).map_err(failed)?;
     if !volume.canonicalize().map_err(failed)?.starts_with(point) {
         return Ok(());

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
@@ -13,12 +12,12 @@ use crate::backends::{
     Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, Trial, object_lock,
     open,
 };
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backend::membership::{
     BackendTestReport, BackendTestStep, TestBackend,
 };
 use crate::protocol::request::encode;
 use crate::runtime::Bridge;
+use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
 use crate::types::{Block, Cid, cid};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
@@ -38,7 +37,7 @@ impl Steps {
         &mut self,
         name: &str,
         future: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, Error> {
+    ) -> Result<T> {
         let start = Instant::now();
         let result = match self.bridge.wait_unless_stalled(self.deadline, future) {
             Ok(result) => result.map_err(|e| {
@@ -54,7 +53,7 @@ impl Steps {
     }
 
     /// Runs a trial, and lists it only if it applies to the backend.
-    fn trial(&mut self, name: &str, backend: &dyn Backend, trial: Trial) -> Result<(), Error> {
+    fn trial(&mut self, name: &str, backend: &dyn Backend, trial: Trial) -> Result<()> {
         if !self.step(name, backend.run_trial(trial))? {
             self.rows.pop();
         }
@@ -62,8 +61,8 @@ impl Steps {
     }
 
     /// Fails unless the result of the last step `holds`.
-    fn expect(&self, holds: bool, otherwise: &str) -> Result<(), Error> {
-        let wrong = || Error::new(ErrorCode::Damaged, format!("{}: {otherwise}", self.location));
+    fn expect(&self, holds: bool, otherwise: &str) -> Result<()> {
+        let wrong = || damaged(format!("{}: {otherwise}", self.location));
         if holds { Ok(()) } else { Err(wrong()) }
     }
 }
@@ -73,12 +72,12 @@ impl Steps {
 ///
 /// # Errors
 /// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
-pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value, Failure> {
+pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value> {
     encode(&self_test(url, make)?)
 }
 
 impl Operation for TestBackend {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<BackendTestReport, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<BackendTestReport> {
         let spec = BackendSpec::parse(&self.url, &[]).map_err(usage)?;
         let Some(known) =
             volume.registry.specs().into_iter().find(|one| one.is_same_backend(&spec))
@@ -100,7 +99,7 @@ impl Operation for TestBackend {
 }
 
 /// Like [`test_backend`], with a typed result. Needs no volume.
-pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Error> {
+pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     // Encryption needs the keys of a volume, and asks nothing more of the storage.
     let backend = open(&spec.unencoded(), make).map_err(|error| {
@@ -111,7 +110,7 @@ pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Erro
     test_opened(backend.as_ref(), spec)
 }
 
-fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport, Error> {
+fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport> {
     let (bridge, location) = (Bridge::start(1).map_err(failed)?, backend.location());
     let deadline = spec.open_deadline(STEP_DEADLINE, true);
     let mut steps = Steps { bridge, deadline, location, rows: Vec::new() };
@@ -135,7 +134,7 @@ fn new_block(len: usize) -> Block {
     Block::raw(Bytes::from(data))
 }
 
-fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
+fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     let block = new_block(1 << 20);
     steps.step("probe", backend.probe())?;
     steps.step("put", backend.put(&block))?;
@@ -160,7 +159,7 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
 }
 
 /// Recovery and fencing find names by listing a tree of them, and must see a new one at once.
-fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<(), Error> {
+fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<()> {
     let (name, second) = (format!("tests/cairn/{}", uuid::Uuid::new_v4()), new_block(64).cid);
     let value = async |prefix| {
         let names = backend.names(prefix).await?;
@@ -184,7 +183,7 @@ fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<()
 }
 
 /// Repair and garbage collection delete small blocks. In a pack, each deletion swaps the head.
-fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
+fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     let blocks = [new_block(1000), new_block(1000)];
     let cids = [blocks[0].cid, blocks[1].cid];
     steps.step("put small", backend.put_many(&blocks))?;
@@ -205,7 +204,7 @@ fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
 }
 
 /// An acknowledgement creates a segment, and is fenced by a segment that exists.
-fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<(), Error> {
+fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<()> {
     let (name, data) = (format!("test-{}", uuid::Uuid::new_v4()), new_block(100).data);
     let write = async {
         journal.create_segment(&name, data.clone()).await?;
@@ -231,7 +230,7 @@ fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<(), Err
 }
 
 /// Tests a read-only backend by reading one block, if it has any.
-fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
+fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     steps.step("probe", backend.probe())?;
     let list = async {
         let mut page = backend.list(None, 1).await?;
@@ -245,8 +244,7 @@ fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
     if let Some((id, len)) = first {
         let read = steps.step("get", backend.get(&id, None))?;
         if read.len() as u64 != len || cid::verify(&id, &read) == cid::Verdict::Mismatch {
-            let text = format!("{}: block {id} is damaged", backend.location());
-            return Err(Error::new(ErrorCode::Damaged, text));
+            return Err(damaged(format!("{}: block {id} is damaged", backend.location())));
         }
     }
     steps.step("names", backend.names(""))?;

@@ -7,18 +7,17 @@ use std::path::{Path, PathBuf};
 
 use super::interruption::Interruption;
 use super::transfer::{archive_error, client_path, create_atomically, resolve_new_entry};
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation};
 use crate::archive::{
     self, Allowance, Archive, ArchiveError, ImportContent, ImportNode, Interruptible, Rereadable,
     Roots, Scanner, Step, Tree,
 };
 use crate::metadata::{NewNode, SetAttributes};
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{Import, ImportedTree};
 use crate::runtime::pipeline;
 use crate::store::PackTicket;
+use crate::types::error::{Error, Result, failed, usage};
 use crate::types::input::cid::parse_cid;
 use crate::types::{Block, FileKind, Ino, Name, WideCid, cid, printable};
 use crate::vfs::{GraftContent, Making};
@@ -42,10 +41,7 @@ pub(crate) enum Unpacking {
 }
 
 impl Operation for Import {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<ImportedTree, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ImportedTree> {
         let roots: Result<Vec<WideCid>, _> =
             self.roots.iter().map(|text| parse_cid(text)).collect();
         let roots = roots.map_err(usage)?;
@@ -68,17 +64,17 @@ pub(crate) fn import(
     path: &[u8],
     (file, unpacking): (File, Unpacking),
     progress: Progress<'_>,
-) -> Result<ImportedTree, Failure> {
+) -> Result<ImportedTree> {
     resolve_new_entry(volume, path)?;
     let (spool, allowance) = prepare(volume, None)?;
     let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
         progress(ProgressReport { what: "blocks checked".into(), done, total: None });
     });
-    Ok(unpack(volume, path, (&read.map_err(archive_error)?, spool), unpacking, progress)?)
+    unpack(volume, path, (&read.map_err(archive_error)?, spool), unpacking, progress)
 }
 
 /// The import is cancelled once the path `client` disappears.
-fn prepare(volume: &Volume, client: Option<PathBuf>) -> Result<(Spool, Allowance), Error> {
+fn prepare(volume: &Volume, client: Option<PathBuf>) -> Result<(Spool, Allowance)> {
     let interruption = Interruption::new(volume, client);
     let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
     Ok((Spool::new(&volume.dir).map_err(failed)?, allowance))
@@ -90,7 +86,7 @@ fn scan(
     spool_dir: &Path,
     allowance: &Allowance,
     progress: Progress<'_>,
-) -> Result<Scanner, Error> {
+) -> Result<Scanner> {
     let size_of = |path: &PathBuf| {
         path.metadata().ok().filter(std::fs::Metadata::is_file).map(|meta| meta.len())
     };
@@ -121,7 +117,7 @@ fn scan(
         } else if let Err(error) = added.and_then(|()| scanner.require_intact()) {
             let name = path.read_link().unwrap_or_else(|_| path.clone());
             let text = format!("{}: {error}", printable(&name.to_string_lossy()));
-            return Err(Error::new(Failure::from(archive_error(error)).code, text));
+            return Err(Error::new(archive_error(error).code, text));
         }
     }
     Ok(scanner)
@@ -133,7 +129,7 @@ fn unpack(
     (read, spool): (&Archive, Spool),
     unpacking: Unpacking,
     progress: Progress<'_>,
-) -> Result<ImportedTree, Error> {
+) -> Result<ImportedTree> {
     let tree = if unpacking == Unpacking::Car { Ok(Tree::as_car(read)) } else { Tree::of(read) };
     let (tree, names) = match validate_tree(tree.map_err(archive_error)?, progress) {
         Err(ArchiveError::Unusable(_)) if unpacking == Unpacking::FilesIfPossible => {
@@ -156,7 +152,7 @@ fn unpack(
 }
 
 /// Stores the blocks that the tree's block files add, and returns the number of CAR files.
-fn store_block_files(volume: &Volume, tree: &Tree<'_>) -> Result<u64, Error> {
+fn store_block_files(volume: &Volume, tree: &Tree<'_>) -> Result<u64> {
     let (mut batch, mut bytes, mut last) = (Vec::new(), 0, PackTicket::default());
     let mut sink = |cid, data: bytes::Bytes| {
         bytes += size_of::<Block>() + data.len();
@@ -192,7 +188,7 @@ fn validate_tree<'t>(
     walked.map(|_| (tree, done))
 }
 
-fn store_blocks(volume: &Volume, read: &Archive, progress: Progress<'_>) -> Result<(), Error> {
+fn store_blocks(volume: &Volume, read: &Archive, progress: Progress<'_>) -> Result<()> {
     let (mut ids, mut done, total) = (read.reached(), 0, Some(read.blocks()));
     let load = || {
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -231,7 +227,7 @@ fn create_tree(
     builder: &Making,
     (tree, names): (&Tree<'_>, u64),
     progress: Progress<'_>,
-) -> Result<u64, Error> {
+) -> Result<u64> {
     let now = volume.clock.now();
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let make = |at: Ino, name: &Name, node: ImportNode| {
@@ -286,7 +282,7 @@ fn create_tree(
         };
         made.map_err(|error| {
             // This error only stops the walk; `failure` is the one reported.
-            failure = Some(vfs_failure(error, "import").into());
+            failure = Some(vfs_failure(error, "import"));
             ArchiveError::Io(std::io::ErrorKind::Other.into())
         })
     });

@@ -5,7 +5,6 @@ use std::os::unix::fs::DirBuilderExt;
 use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
 use super::target::Job;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::Location;
 use crate::archive::backup::create::{Created, Source, create};
@@ -15,6 +14,7 @@ use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::io_error;
 use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
 use crate::replication::Wanted;
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::time::rfc3339;
 use crate::types::{BackendId, Cid, FileKind, cid, hex};
 use crate::volume::Volume;
@@ -26,17 +26,17 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<CreateBackup>()];
 const CACHE_FOLDER: &str = "backup-cache";
 
 impl Operation for CreateBackup {
-    fn run(self, context: Context<'_>) -> Result<Created, Error> {
+    fn run(self, context: Context<'_>) -> Result<Created> {
         create_backup(&mut Job::of(context), &self)
     }
 }
 
 /// Parses the id of a backend or of the local store.
-pub(super) fn known_location(volume: &Volume, id: &str) -> Result<BackendId, Error> {
+pub(super) fn known_location(volume: &Volume, id: &str) -> Result<BackendId> {
     Ok(if id == "local" { BackendId::local() } else { known_backend(volume, id)? })
 }
 
-pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result<Created, Error> {
+pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result<Created> {
     let volume = job.volume;
     let (top, path) = resolve(volume, &request.path)?;
     // Checked first, because opening a new target creates it and fixes its encryption.
@@ -62,7 +62,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let _hold = volume.store.hold();
     let freeze = || {
         let cut = volume.while_sealed(|| volume.vfs.cuts.cut(top));
-        let cut = cut.map_err(|failure| BackupError::Failed(failure.message))?;
+        let cut = cut.map_err(|failure| BackupError::Failed(failure.to_string()))?;
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
         Ok((cut.view, cut.time))
     };

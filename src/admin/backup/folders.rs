@@ -5,13 +5,13 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use super::target::{Job, locate, settings};
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::Location;
 use crate::archive::backup::repository::{Encryption, Repository};
 use crate::config::Config;
 use crate::metadata::EventKind;
 use crate::protocol::operations::backup::{AddBackupFolder, DescribeTarget, TargetDescription};
+use crate::types::error::{Result, failed, usage};
 use crate::volume::record_event;
 
 pub(crate) const OPERATIONS: &[Registered] =
@@ -21,7 +21,7 @@ pub(crate) const OPERATIONS: &[Registered] =
 const MAX_NESTED: usize = 1000;
 
 impl Operation for AddBackupFolder {
-    fn run(self, context: Context<'_>) -> Result<(), Error> {
+    fn run(self, context: Context<'_>) -> Result<()> {
         let job = Job::of(context);
         let path: PathBuf = Path::new(&self.path).components().collect();
         if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
@@ -83,7 +83,7 @@ fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
 }
 
 impl Operation for DescribeTarget {
-    fn run(self, context: Context<'_>) -> Result<TargetDescription, Error> {
+    fn run(self, context: Context<'_>) -> Result<TargetDescription> {
         let job = Job::of(context);
         let (location, credentials) = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;

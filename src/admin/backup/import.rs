@@ -8,7 +8,6 @@ use data_encoding::BASE64;
 use super::create::known_location;
 use super::target::Job;
 use super::transfer::{create_atomically, resolve_new_entry};
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::replicate_to::replicate_to;
 use crate::archive::backup::Progress;
@@ -20,6 +19,7 @@ use crate::metadata::{NewNode, QuotaLimits, SetAttributes, overriding_flags};
 use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
 use crate::store::PackTicket;
+use crate::types::error::{Result, failed};
 use crate::types::{Block, Cid, FileKind, Ino, Name, printable, printable_path};
 use crate::vfs::{GraftContent, Making, VfsError};
 use crate::volume::Volume;
@@ -212,7 +212,7 @@ impl Builder<'_> {
 }
 
 impl Operation for ImportBackup {
-    fn run(self, context: Context<'_>) -> Result<ImportedBackup, Error> {
+    fn run(self, context: Context<'_>) -> Result<ImportedBackup> {
         let mut job = Job::of(context);
         let volume = job.volume;
         let backend = self.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::admin::error::{Error, failed};
+use crate::types::error::{Result, failed};
 use crate::volume::Volume;
 
 /// Minimum interval between probes.
@@ -32,7 +32,7 @@ impl Interruption {
     }
 
     /// Fails once `work` should stop.
-    pub fn stop(&self, work: &str) -> Result<(), Error> {
+    pub fn stop(&self, work: &str) -> Result<()> {
         let Some(cause) = self.cause().map_err(failed)? else { return Ok(()) };
         Err(failed(format!("{work} was interrupted because {cause}; run it again")))
     }

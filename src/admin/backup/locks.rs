@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::log::BackupLog;
-use crate::admin::error::{Error, failed, usage};
 use crate::archive::backup::Location;
 use crate::backends::{
     BackendError, BackendSpec, ObjectLock, Renewed, object_lock, with_recorded_lock,
@@ -17,6 +16,7 @@ use crate::backends::{
 use crate::protocol::operations::status::safety::LockExpiry;
 use crate::replication::{AlarmKind, Events};
 use crate::runtime::{Bridge, Next, Schedule, Worker};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{cid, hex};
 use crate::volume::Volume;
 use crate::volume::safety::BACKUP_LOCK_ALARM;
@@ -54,7 +54,7 @@ fn spec_of(target: &Location) -> Option<BackendSpec> {
 }
 
 /// Returns the target's URL with its own `lock=`, or with the one that the target has recorded.
-fn locked_url(target: &Location) -> Result<Option<String>, Error> {
+fn locked_url(target: &Location) -> Result<Option<String>> {
     let Some(spec) = spec_of(target) else { return Ok(None) };
     let locked =
         if spec.is_locked() { Some(spec) } else { with_recorded_lock(&spec).map_err(failed)? };
@@ -64,27 +64,27 @@ fn locked_url(target: &Location) -> Result<Option<String>, Error> {
 fn with_lock<T>(
     url: &str,
     work: impl AsyncFnOnce(&ObjectLock) -> Result<T, BackendError>,
-) -> Result<T, Error> {
+) -> Result<T> {
     let lock = object_lock(&BackendSpec::parse(url, &[]).map_err(usage)?).map_err(failed)?;
     let lock = lock.ok_or_else(|| usage(NOT_LOCKED))?;
     Bridge::start(1).map_err(failed)?.block_on(work(&lock)).map_err(failed)
 }
 
 /// Fails unless the store of a target with `lock=` has a lock that works.
-pub(crate) fn test_lock(target: &Location) -> Result<(), Error> {
+pub(crate) fn test_lock(target: &Location) -> Result<()> {
     let locked = spec_of(target).filter(BackendSpec::is_locked);
     locked.map_or(Ok(()), |spec| with_lock(&spec.url, async |lock| lock.test().await))
 }
 
 /// Renews the locks of a target.
-pub(crate) fn renew(target: &Location) -> Result<Renewed, Error> {
+pub(crate) fn renew(target: &Location) -> Result<Renewed> {
     with_lock(&locked_url(target)?.ok_or_else(|| usage(NOT_LOCKED))?, async |lock| {
         lock.renew().await
     })
 }
 
 /// Makes a target forget its lock. Returns whether it had one.
-pub(crate) fn stop(target: &Location) -> Result<bool, Error> {
+pub(crate) fn stop(target: &Location) -> Result<bool> {
     let Some(url) = locked_url(target)? else { return Ok(false) };
     with_lock(&url, async |lock| lock.forget().await).map(|()| true)
 }
@@ -104,7 +104,7 @@ impl LockedTargets {
         })
     }
 
-    fn renew_and_note(&self, name: &str, mut record: Record) -> Result<Renewed, Error> {
+    fn renew_and_note(&self, name: &str, mut record: Record) -> Result<Renewed> {
         let existed = self.0.contains(name);
         let result = renew(&Location::Backend(record.url.clone()));
         record.renewed = result.as_ref().ok().copied().or(record.renewed);
@@ -117,7 +117,7 @@ impl LockedTargets {
     }
 
     /// Renews a target that has `lock=`, or that had it in an earlier backup.
-    pub(super) fn renew_after_backup(&self, target: &Location) -> Result<Option<Renewed>, Error> {
+    pub(super) fn renew_after_backup(&self, target: &Location) -> Result<Option<Renewed>> {
         let (name, record) = match (self.find(target), locked_url(target)?) {
             (Some((name, known)), url) => (name, Record { url: url.unwrap_or(known.url), ..known }),
             (None, Some(url)) => {
@@ -138,7 +138,7 @@ impl LockedTargets {
     }
 
     /// Stops renewing a target. Returns whether it was known.
-    pub fn forget(&self, target: &Location) -> Result<bool, Error> {
+    pub fn forget(&self, target: &Location) -> Result<bool> {
         let Some((name, _)) = self.find(target) else { return Ok(false) };
         self.0.remove(&name).map(|()| true).map_err(failed)
     }

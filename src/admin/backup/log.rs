@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::admin::error::Error;
 use crate::archive::backup::Location;
 use crate::backends::mount_point_of;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::backup::BackupRecord;
 use crate::runtime::replace_file;
+use crate::types::error::{Result, not_found};
 use crate::types::{cid, hex, printable};
 
 const BACKUP: &str = "backup.json";
@@ -107,23 +106,20 @@ impl BackupLog {
 
     /// Fails if the target was last seen on a disk that is not mounted now. Its backups would
     /// otherwise go to the disk below the empty mountpoint.
-    pub fn refuse_missing_disk(&self, target: &Location) -> Result<(), Error> {
+    pub fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
         let known = match std::fs::read(self.folder.join(name_of(path))) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            known => known.map_err(crate::admin::error::failed)?,
+            known => known.map_err(crate::types::error::failed)?,
         };
         let known = PathBuf::from(std::ffi::OsString::from_vec(known));
         if !mount_point_of(path).is_ok_and(|now| now != known && known.starts_with(&now)) {
             return Ok(());
         }
-        Err(Error::new(
-            ErrorCode::NotFound,
-            format!(
-                "{target} no longer holds backups: no disk is mounted at {}\nhint: mount its disk, \
+        Err(not_found(format!(
+            "{target} no longer holds backups: no disk is mounted at {}\nhint: mount its disk, \
                  or name another directory",
-                printable(&known.to_string_lossy())
-            ),
-        ))
+            printable(&known.to_string_lossy())
+        )))
     }
 }

@@ -4,7 +4,6 @@ use super::create::{create_backup, known_location};
 use super::log::BackupLog;
 use super::target::{Job, locate};
 use super::transfer::client_output;
-use crate::admin::error::{Error, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::browse::download::Download;
 use crate::archive::backup::browse::{Browser, ListedBackups};
@@ -18,6 +17,7 @@ use crate::protocol::operations::backup::{
     CreateBackup, DownloadBackup, DrillBackup, ExportBackup, ListBackups, PruneBackups,
     VerifyBackups,
 };
+use crate::types::error::{Result, usage};
 use crate::types::input::time::rfc3339;
 use crate::types::{FileKind, printable_path};
 
@@ -33,7 +33,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 ];
 
 impl Operation for ExportBackup {
-    fn run(self, context: Context<'_>) -> Result<Created, Error> {
+    fn run(self, context: Context<'_>) -> Result<Created> {
         let Self { path, target, backend, options } = self;
         let (target, credentials) = locate(context.volume, &target)?;
         let request = CreateBackup { path, target, backend, options, credentials };
@@ -42,7 +42,7 @@ impl Operation for ExportBackup {
 }
 
 impl Operation for ListBackups {
-    fn run(self, context: Context<'_>) -> Result<ListedBackups, Error> {
+    fn run(self, context: Context<'_>) -> Result<ListedBackups> {
         let job = Job::of(context);
         let (location, credentials) = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
@@ -62,7 +62,7 @@ impl Operation for ListBackups {
 }
 
 impl Operation for BrowseBackup {
-    fn run(self, context: Context<'_>) -> Result<BackupDirectory, Error> {
+    fn run(self, context: Context<'_>) -> Result<BackupDirectory> {
         let target = Job::of(context).open_named(&self.target)?;
         let manifest = target.select(self.at.as_deref())?;
         let mut browser = Browser::open(&target)?;
@@ -80,7 +80,7 @@ impl Operation for BrowseBackup {
 }
 
 impl Operation for DownloadBackup {
-    fn run(self, context: Context<'_>) -> Result<(), Error> {
+    fn run(self, context: Context<'_>) -> Result<()> {
         let mut job = Job::of(context);
         let mut out = client_output(job.client, self.fd)?;
         let target = job.open_named(&self.target)?;
@@ -103,7 +103,7 @@ impl Operation for DownloadBackup {
 }
 
 impl Operation for VerifyBackups {
-    fn run(self, context: Context<'_>) -> Result<Verified, Error> {
+    fn run(self, context: Context<'_>) -> Result<Verified> {
         let mut job = Job::of(context);
         let target = job.open_named(&self.target)?;
         job.run("the verification", |progress| verify(&target, self.fraction, progress))
@@ -111,7 +111,7 @@ impl Operation for VerifyBackups {
 }
 
 impl Operation for DrillBackup {
-    fn run(self, context: Context<'_>) -> Result<Restored, Error> {
+    fn run(self, context: Context<'_>) -> Result<Restored> {
         let (mut job, scratch) = (Job::of(context), std::env::temp_dir());
         let target = job.open_named(&self.target)?;
         let manifest = target.select(self.at.as_deref())?;
@@ -131,7 +131,7 @@ impl Operation for DrillBackup {
 }
 
 impl Operation for PruneBackups {
-    fn run(self, context: Context<'_>) -> Result<Pruned, Error> {
+    fn run(self, context: Context<'_>) -> Result<Pruned> {
         let mut job = Job::of(context);
         let target = job.open_named(&self.target)?;
         let pruning = Pruning { rules: self.rules, now: job.volume.clock.now(), schedule: None };
@@ -140,7 +140,7 @@ impl Operation for PruneBackups {
 }
 
 impl Operation for ChangeBackup {
-    fn run(self, context: Context<'_>) -> Result<ChangedBackup, Error> {
+    fn run(self, context: Context<'_>) -> Result<ChangedBackup> {
         let target = Job::of(context).open_named(&self.target)?;
         match self.change {
             BackupChange::Held => target.set_hold(&self.id, true)?,

@@ -5,7 +5,6 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::interruption::Interruption;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::Context;
 use crate::archive::backup::error::BackupError;
 use crate::archive::backup::keys::Credentials;
@@ -14,38 +13,30 @@ use crate::archive::backup::schedule::ScheduleSpec;
 use crate::archive::backup::{self, Location};
 use crate::backends::overlaps;
 use crate::config::Settings;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backup::TargetName;
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::printable;
 use crate::volume::Volume;
 
 /// Number of steps between progress reports.
 const PROGRESS_EVERY: u64 = 64;
 
-impl From<BackupError> for Error {
-    fn from(error: BackupError) -> Self {
-        Failure::from(error).into()
-    }
-}
-
 /// Reads the current `cairn.toml`.
-pub(crate) fn settings(volume: &Volume) -> Result<Settings, Error> {
-    Ok(Settings::load(&volume.dir).map_err(usage)?)
+pub(crate) fn settings(volume: &Volume) -> Result<Settings> {
+    Settings::load(&volume.dir).map_err(usage)
 }
 
-pub(crate) fn find_schedule<'s>(
-    settings: &'s Settings,
-    name: &str,
-) -> Result<&'s ScheduleSpec, Error> {
+pub(crate) fn find_schedule<'s>(settings: &'s Settings, name: &str) -> Result<&'s ScheduleSpec> {
     settings.schedules.iter().find(|spec| spec.name == name.trim()).ok_or_else(|| {
-        let text =
-            format!("there is no schedule `{}`; `cairn schedule ls` lists them", printable(name));
-        Error::new(ErrorCode::NotFound, text)
+        not_found(format!(
+            "there is no schedule `{}`; `cairn schedule ls` lists them",
+            printable(name)
+        ))
     })
 }
 
-pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials, Error> {
+pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials> {
     let [identity, passphrase] =
         [&spec.identity, &spec.passphrase_file].map(|f| f.as_ref().map(Path::new));
     Ok(Credentials::read(&spec.encrypt_to, identity, passphrase)?)
@@ -61,7 +52,7 @@ fn resolved(path: &Path) -> Option<PathBuf> {
 
 /// Returns the directory that a client named, if it is inside one of `folders`. A relative path
 /// starts at the first folder.
-pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf, Error> {
+pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
     let denied = |text: String| Error::new(ErrorCode::Denied, text);
     let first = folders.first().ok_or_else(|| {
         denied(
@@ -86,17 +77,14 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf, Error> 
     match folder.canonicalize().ok().zip(resolved(&path)) {
         Some((folder, real)) if real.starts_with(&folder) => Ok(path),
         Some(_) => Err(denied(format!("{shown} is a link that leads outside the backup folders"))),
-        None => Err(Error::new(
-            ErrorCode::NotFound,
-            format!(
-                "the directory of {shown} does not exist\nhint: check that its disk is mounted"
-            ),
-        )),
+        None => Err(not_found(format!(
+            "the directory of {shown} does not exist\nhint: check that its disk is mounted"
+        ))),
     }
 }
 
 /// Returns the address and the keys of a target. A path gets the keys of the schedules that use it.
-pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<(Location, Credentials), Error> {
+pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<(Location, Credentials)> {
     let settings = settings(volume)?;
     let location = match name {
         TargetName::WithKey(name, key) => return Ok((locate(volume, name)?.0, key.credentials())),
@@ -123,7 +111,7 @@ impl<'j> Job<'j> {
     }
 
     /// Refuses a directory that would be lost together with the volume, or that is inside its mount.
-    pub fn refuse_own_directory(&self, target: &Location) -> Result<(), Error> {
+    pub fn refuse_own_directory(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
         let volume = Some(self.volume.dir.as_path());
         for (own, what) in [(self.mountpoint, "mount"), (volume, "directory")] {
@@ -141,7 +129,7 @@ impl<'j> Job<'j> {
     }
 
     /// Refuses a scratch directory in the mount, because the daemon must not hold files open there.
-    pub fn refuse_in_mount(&self, path: &Path) -> Result<(), Error> {
+    pub fn refuse_in_mount(&self, path: &Path) -> Result<()> {
         let is_inside = |own: &Path| {
             path.starts_with(own) || path.canonicalize().is_ok_and(|real| real.starts_with(own))
         };
@@ -152,12 +140,12 @@ impl<'j> Job<'j> {
     }
 
     /// Opens an existing target.
-    pub fn open(&self, target: &Location, credentials: &Credentials) -> Result<Repository, Error> {
+    pub fn open(&self, target: &Location, credentials: &Credentials) -> Result<Repository> {
         self.refuse_own_directory(target)?;
         Ok(Repository::open(target, credentials, Access::Read)?)
     }
 
-    pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository, Error> {
+    pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository> {
         let (location, credentials) = locate(self.volume, name)?;
         self.open(&location, &credentials)
     }
@@ -167,7 +155,7 @@ impl<'j> Job<'j> {
         &mut self,
         name: &str,
         work: impl FnOnce(backup::Progress<'_>) -> Result<T, BackupError>,
-    ) -> Result<T, Error> {
+    ) -> Result<T> {
         let (interruption, mut steps) = (Interruption::of_client(self.volume, self.client), 0u64);
         Ok(work(&mut |what, done, total| {
             if let Some(cause) = interruption.cause()? {
@@ -202,9 +190,9 @@ mod tests {
         assert_eq!(confine(&folders, &folders[0]).unwrap(), folder);
         for text in ["..", "a/../../x", sibling.to_str().unwrap(), "link", "link/x", "s3://bucket"]
         {
-            assert_eq!(confine(&folders, text).unwrap_err().code(), ErrorCode::Denied, "{text}");
+            assert_eq!(confine(&folders, text).unwrap_err().code, ErrorCode::Denied, "{text}");
         }
-        assert_eq!(confine(&folders, "dangling").unwrap_err().code(), ErrorCode::NotFound);
-        assert_eq!(confine(&[], "new").unwrap_err().code(), ErrorCode::Denied);
+        assert_eq!(confine(&folders, "dangling").unwrap_err().code, ErrorCode::NotFound);
+        assert_eq!(confine(&[], "new").unwrap_err().code, ErrorCode::Denied);
     }
 }

@@ -5,19 +5,18 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use super::interruption::Interruption;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::pieces::write::{check_piece_size, write_pieces};
 use crate::archive::{self, ArchiveError, ExportReport};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::metadata::{Change, DIRECTORY_PROFILE, MetadataError, TreeView};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{
     Export, ExportBackend, ExportPieces, ExportedBackend, ExportedPieces, ExportedTree, Import,
 };
 use crate::runtime::{Streamed, failpoint};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid};
 use crate::vfs::{Cut, HIDDEN, Making};
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
@@ -42,14 +41,14 @@ pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/fd/{fd}"))
 }
 
-pub(super) fn client_output(pid: i32, fd: i32) -> Result<File, Error> {
+pub(super) fn client_output(pid: i32, fd: i32) -> Result<File> {
     let opened = File::options().write(true).open(client_path(pid, fd));
     opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }
 
 /// Takes a cut of an inode, and returns it with the inode's CID. The cut keeps all its blocks
 /// readable.
-fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid), Error> {
+fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid)> {
     let cut = volume.vfs.cuts.cut(ino).map_err(|e| vfs_failure(e, label))?;
     let root = volume.vfs.cids.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
     Ok((cut, root))
@@ -61,10 +60,7 @@ pub(super) fn archive_error(error: ArchiveError) -> Error {
 }
 
 impl Operation for Export {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<ExportedTree, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedTree> {
         let Self { path, fd, version, metadata } = self;
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
@@ -97,10 +93,7 @@ impl Operation for Export {
 /// The root is a directory of files named by CID, split into subdirectories of
 /// [`PINS_PER_DIRECTORY`] entries if necessary. Each block is read from the fastest location.
 impl Operation for ExportBackend {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<ExportedBackend, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedBackend> {
         let Self { id, fd, version } = self;
         let out = client_output(client, fd)?;
         let id = if id == "local" { BackendId::local() } else { known_backend(volume, &id)? };
@@ -130,8 +123,7 @@ impl Operation for ExportBackend {
             progress(ProgressReport { what: "pins found".into(), done: contents, total: None });
         }
         if contents == 0 {
-            let text = format!("nothing to export: {id} holds no good copies");
-            return Err(Error::new(ErrorCode::NotFound, text));
+            return Err(not_found(format!("nothing to export: {id} holds no good copies")));
         }
         let top = if subdirectories.is_empty() {
             directory(volume, entries)?
@@ -153,10 +145,7 @@ impl Operation for ExportBackend {
 }
 
 impl Operation for ExportPieces {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<ExportedPieces, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedPieces> {
         check_piece_size(self.piece_size).map_err(usage)?;
         let (ino, path) = resolve(volume, &self.path)?;
         let (cut, root) = cut_of(volume, ino, &path)?;
@@ -194,7 +183,7 @@ impl Operation for ExportPieces {
 }
 
 /// Builds a directory DAG. Its nodes stay in the local store until garbage collection removes them.
-fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link, Error> {
+fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link> {
     let profile: Profile = volume.identity.profile.parse().map_err(failed)?;
     let mut blocks = Vec::new();
     let link = build_directory(&profile, entries, &mut |cid, data| {
@@ -212,7 +201,7 @@ fn write(
     file: File,
     version: u8,
     progress: Progress<'_>,
-) -> Result<ExportReport, Error> {
+) -> Result<ExportReport> {
     let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
     let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
     let report = archive::export_measured(
@@ -240,7 +229,7 @@ fn write(
 }
 
 /// Counts the policies and quotas of the inodes among `rows`.
-fn count_rules(view: &TreeView<'_>, rows: &[Change]) -> Result<u64, Error> {
+fn count_rules(view: &TreeView<'_>, rows: &[Change]) -> Result<u64> {
     let mut count = 0;
     for row in rows {
         if let Change::Inode(ino, Some(inode)) = row {
@@ -289,18 +278,15 @@ fn subtree_rows(view: &TreeView<'_>, top: Ino) -> Result<Vec<Change>, MetadataEr
 }
 
 /// Resolves a path that must not exist yet. Returns its parent, its name and a printable path.
-pub(crate) fn resolve_new_entry(
-    volume: &Volume,
-    path: &[u8],
-) -> Result<(Ino, Name, String), Failure> {
+pub(crate) fn resolve_new_entry(volume: &Volume, path: &[u8]) -> Result<(Ino, Name, String)> {
     let (mut names, display_path) = split_path(path)?;
-    let name = names.pop().ok_or_else(|| {
-        Failure::new(ErrorCode::Usage, "the destination must be a new path, not the root")
-    })?;
+    let name =
+        names.pop().ok_or_else(|| usage("the destination must be a new path, not the root"))?;
     let parent = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &display_path))?;
     if volume.vfs.lookup(parent, &name).is_ok() {
-        let text = format!("{display_path} already exists and is not replaced; choose a new path");
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(format!(
+            "{display_path} already exists and is not replaced; choose a new path"
+        )));
     }
     Ok((parent, name, display_path))
 }
@@ -315,8 +301,8 @@ pub(crate) fn create_atomically<T>(
     mountpoint: Option<&Path>,
     path: &[u8],
     spool: Spool,
-    make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T, Error>,
-) -> Result<(T, String), Error> {
+    make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T>,
+) -> Result<(T, String)> {
     let (parent, name, display_path) = resolve_new_entry(volume, path)?;
     let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
     spool.record(parent, &hidden).map_err(failed)?;

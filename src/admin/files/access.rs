@@ -4,8 +4,8 @@
 use super::names::EntryPath;
 use crate::metadata::{InodeRecord, MetadataError, Principal};
 use crate::protocol::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::runtime::User;
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
@@ -18,18 +18,18 @@ const STICKY: u32 = 0o1000;
 ///
 /// # Errors
 /// `Denied` if the user no longer exists.
-pub(crate) fn principal(access: &Access) -> Result<Principal, Failure> {
+pub(crate) fn principal(access: &Access) -> Result<Principal> {
     Ok(match access {
         Access::All => Principal::Owner,
         Access::Others => Principal::Anyone,
         Access::User(name) => {
-            Principal::User(User::find(name).map_err(|why| Failure::new(ErrorCode::Denied, why))?)
+            Principal::User(User::find(name).map_err(|why| Error::new(ErrorCode::Denied, why))?)
         }
     })
 }
 
-pub(crate) fn denied(what: &str) -> Failure {
-    Failure::new(ErrorCode::Denied, format!("{what}: permission denied for the token's user"))
+pub(crate) fn denied(what: &str) -> Error {
+    Error::new(ErrorCode::Denied, format!("{what}: permission denied for the token's user"))
 }
 
 /// Follows `names` from `top` through directories that grant `wanted`. Each directory is checked
@@ -43,7 +43,7 @@ pub(crate) fn find_as(
     (top, names): (Ino, &[Name]),
     wanted: u32,
     what: &str,
-) -> Result<Ino, Failure> {
+) -> Result<Ino> {
     let (namespace, fail) =
         (&volume.namespace, |error: MetadataError| vfs_failure(error.into(), what));
     names.iter().try_fold(top, |at, name| {
@@ -61,7 +61,7 @@ pub(crate) fn find_as(
 ///
 /// # Errors
 /// `Denied`. Other path errors are left to the operation, which reports them more precisely.
-pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result<(), Failure> {
+pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result<()> {
     if !matches!(access, Access::User(_)) {
         return Ok(());
     }
@@ -82,12 +82,12 @@ pub(crate) fn may_replace(
     owner: Option<(u32, u32)>,
     existing: Option<&InodeRecord>,
     what: &str,
-) -> Result<(), Failure> {
+) -> Result<()> {
     match (owner, existing) {
         (Some((uid, _)), Some(row)) if uid != 0 && uid != row.uid => {
             let text =
                 format!("{what}: the file belongs to another user; only its owner can replace it");
-            Err(Failure::new(ErrorCode::Denied, text))
+            Err(Error::new(ErrorCode::Denied, text))
         }
         _ => Ok(()),
     }
@@ -102,7 +102,7 @@ pub(crate) fn may_change(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,
-) -> Result<Option<(u32, u32)>, Failure> {
+) -> Result<Option<(u32, u32)>> {
     let owner = check_permissions(volume, access, entry)?;
     entry.check_flags(volume).map(|()| owner)
 }
@@ -111,12 +111,12 @@ fn check_permissions(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,
-) -> Result<Option<(u32, u32)>, Failure> {
+) -> Result<Option<(u32, u32)>> {
     let who = principal(access)?;
     let Principal::User(user) = &who else { return Ok(None) };
     let denied = |why: &str| {
         let Access::User(name) = access else { return failed(why) };
-        Failure::new(ErrorCode::Denied, format!("{}: {name} {why}", entry.what))
+        Error::new(ErrorCode::Denied, format!("{}: {name} {why}", entry.what))
     };
     let mut at = Ino::ROOT;
     for name in &entry.parents {

@@ -1,8 +1,8 @@
 //! Suggests where a restored copy goes: to its own path if that is unused, or else beside it.
 
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::past::{Destination, SuggestDestination};
+use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::volume::lookup::split_path;
 
@@ -30,7 +30,7 @@ fn copy_name(name: &str, attempt: u64) -> String {
 }
 
 impl Operation for SuggestDestination {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Destination, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Destination> {
         let (mut names, _) = split_path(&self.path)?;
         let view = volume.namespace.views.now().map_err(failed)?;
         let is_taken = view.resolve(Ino::ROOT, &names).map_err(failed)?.is_some();

@@ -6,9 +6,9 @@ use super::upload::resolve_entry;
 use crate::admin::pin::format::display_path;
 use crate::metadata::{InodeRecord, Principal};
 use crate::protocol::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::{Expected, Progress, ProgressReport};
 use crate::protocol::operations::files::{EditFiles, EditedFiles, FileEdit};
+use crate::types::error::{Error, Result, busy, failed, not_found, usage};
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
@@ -20,7 +20,7 @@ pub(crate) fn edit(
     names: &NameEditor,
     EditFiles { path, edit, user }: EditFiles,
     progress: Progress<'_>,
-) -> Result<EditedFiles, Failure> {
+) -> Result<EditedFiles> {
     let editor = Editor { volume, names, access: user.map_or(Access::All, Access::User) };
     let entry = editor.resolve(&path)?;
     let mut edited = EditedFiles { path: display_path(&path), to: None, entries: 1 };
@@ -54,35 +54,33 @@ struct OpenDirectory {
 }
 
 impl Editor<'_> {
-    fn resolve(&self, path: &[u8]) -> Result<EntryPath, Failure> {
+    fn resolve(&self, path: &[u8]) -> Result<EntryPath> {
         may_reach(self.volume, &self.access, path)?;
         resolve_entry(self.volume, path)
     }
 
     /// Returns an entry that exists and that the caller may rename or remove.
-    fn existing(&self, entry: &EntryPath) -> Result<(Ino, InodeRecord), Failure> {
+    fn existing(&self, entry: &EntryPath) -> Result<(Ino, InodeRecord)> {
         may_change(self.volume, &self.access, entry)?;
-        let missing =
-            || Failure::new(ErrorCode::NotFound, format!("{} does not exist", entry.what));
+        let missing = || not_found(format!("{} does not exist", entry.what));
         entry.check(self.volume, &Expected::Whatever)?.ok_or_else(missing)
     }
 
     /// Checks that the caller may create the entry. Returns the owner, as [`may_change`] does.
-    fn vacant(&self, entry: &EntryPath) -> Result<Option<(u32, u32)>, Failure> {
+    fn vacant(&self, entry: &EntryPath) -> Result<Option<(u32, u32)>> {
         let owner = may_change(self.volume, &self.access, entry)?;
         if entry.check(self.volume, &Expected::Whatever)?.is_some() {
-            let text = format!("{} already exists; choose another name", entry.what);
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(busy(format!("{} already exists; choose another name", entry.what)));
         }
         Ok(owner)
     }
 
-    fn require(&self, inode: (Ino, &InodeRecord), wanted: u32, what: &str) -> Result<(), Failure> {
+    fn require(&self, inode: (Ino, &InodeRecord), wanted: u32, what: &str) -> Result<()> {
         let allowed = principal(&self.access)?.may(&self.volume.namespace.tree, inode, wanted);
         if allowed.map_err(failed)? { Ok(()) } else { Err(denied(what)) }
     }
 
-    fn create_directory(&self, entry: &EntryPath) -> Result<(), Failure> {
+    fn create_directory(&self, entry: &EntryPath) -> Result<()> {
         let vfs = &self.volume.vfs;
         let _making = vfs.begin_making(entry.parent, &entry.name);
         let _lock = self.names.lock();
@@ -94,7 +92,7 @@ impl Editor<'_> {
         made.map(drop).map_err(|error| vfs_failure(error, &entry.what))
     }
 
-    fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), Failure> {
+    fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<()> {
         let _lock = self.names.lock();
         let (ino, record) = self.existing(from)?;
         self.vacant(to)?;
@@ -109,7 +107,7 @@ impl Editor<'_> {
         self.names.rename(self.volume, from, to)
     }
 
-    fn delete(&self, entry: &EntryPath) -> Result<(), Failure> {
+    fn delete(&self, entry: &EntryPath) -> Result<()> {
         let _lock = self.names.lock();
         let (_, record) = self.existing(entry)?;
         self.names.remove(self.volume, entry, record.kind)
@@ -117,7 +115,7 @@ impl Editor<'_> {
 
     /// Deletes a tree like `rm -r`, with a permission check for each entry, and returns the number
     /// of entries. It stops at the first error and never enters another mounted filesystem.
-    fn delete_tree(&self, top: EntryPath, progress: Progress<'_>) -> Result<u64, Failure> {
+    fn delete_tree(&self, top: EntryPath, progress: Progress<'_>) -> Result<u64> {
         let mut deleted = 0;
         self.delete_entries(top, &mut || {
             deleted += 1;
@@ -125,19 +123,21 @@ impl Editor<'_> {
         })
         .map_err(|mut failure| {
             if deleted > 0 {
-                failure.message =
-                    format!("{}; entries already deleted: {deleted}", failure.message);
+                failure = Error::new(
+                    failure.code,
+                    format!("{failure}; entries already deleted: {deleted}"),
+                );
             }
             failure
         })?;
         Ok(deleted)
     }
 
-    fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<(), Failure> {
+    fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<()> {
         let (mut open, mut next) = (Vec::new(), Some(top));
         loop {
             if self.volume.shutdown.is_triggered() {
-                return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+                return Err(busy("the volume is being unmounted"));
             }
             if let Some(entry) = next.take() {
                 let (ino, record) = self.existing(&entry)?;

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::format::rfc3339;
 use crate::admin::status::summary::unsynced_message;
@@ -12,6 +11,7 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
 use crate::replication::{BackendStatus, Patience, WriteResult};
+use crate::types::error::{Result, failed};
 use crate::types::{ByteSize, FileKind, Ino};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
@@ -21,13 +21,13 @@ pub(crate) const OPERATIONS: &[Registered] =
     &[register::<GetInfo>(), register::<GetCid>(), register::<SyncPath>()];
 
 impl Operation for GetInfo {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Info, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Info> {
         describe(volume, &self.path)
     }
 }
 
 impl Operation for GetCid {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid> {
         let (ino, label) = resolve(volume, &self.path)?;
         let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &label))?;
         Ok(PathCid { cid: volume.vfs.cids.public_cid(ino, &link).map_err(failed)?.to_string() })
@@ -35,13 +35,13 @@ impl Operation for GetCid {
 }
 
 impl Operation for SyncPath {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<SyncedPath, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<SyncedPath> {
         sync(volume, &self.path, Patience::WhileUploading, progress)
     }
 }
 
 /// Returns the details and replicas of a file or directory.
-pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
+pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     let (ino, label) = resolve(volume, path)?;
     let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &label))?;
     let directory = info.inode.kind == FileKind::Directory;
@@ -80,7 +80,7 @@ fn sync_reporting(
     ino: Ino,
     patience: Patience,
     progress: Progress<'_>,
-) -> Result<Result<WriteResult, VfsError>, Error> {
+) -> Result<Result<WriteResult, VfsError>> {
     let stored_at = |one: &BackendStatus| volume.registry.stored_bytes(&one.id, one.used);
     let stored_bytes = || volume.registry.statuses().iter().map(stored_at).sum::<u64>();
     let before = stored_bytes();
@@ -113,7 +113,7 @@ pub(crate) fn sync(
     path: &[u8],
     patience: Patience,
     progress: Progress<'_>,
-) -> Result<SyncedPath, Error> {
+) -> Result<SyncedPath> {
     let (ino, label) = resolve(volume, path)?;
     volume.replicator.probe_removable_disks();
     let reached = sync_reporting(volume, ino, patience, progress)?;

@@ -2,13 +2,13 @@
 
 use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::cursor::cursor_error;
 use crate::admin::pin::format::{display_path, listed_pin, rfc3339};
 use crate::admin::pin::list::MAX_EXAMINED;
 use crate::admin::pin::select::content_of;
 use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
@@ -20,14 +20,14 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ListFiles>()];
 type Row = (Vec<u8>, Ino);
 
 impl Operation for ListFiles {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<FileListing, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<FileListing> {
         list(volume, &self)
     }
 }
 
 /// Returns a page of a directory or, if `name` is given, of the entries below it whose names
 /// contain `name`.
-fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing, Error> {
+fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
     let (path, after) = (request.path.as_slice(), request.after.as_deref());
     let (ino, label) = resolve(volume, path)?;
     let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
@@ -66,7 +66,7 @@ fn entries(
     (ino, path): (Ino, &[u8]),
     limit: usize,
     after: Option<&str>,
-) -> Result<(Vec<Row>, Option<String>), Error> {
+) -> Result<(Vec<Row>, Option<String>)> {
     let cookie = match after {
         None => 0,
         Some(text) => {
@@ -88,7 +88,7 @@ fn search(
     name: &str,
     limit: usize,
     after: Option<&str>,
-) -> Result<(Vec<Row>, Option<String>), Error> {
+) -> Result<(Vec<Row>, Option<String>)> {
     let wanted = name.to_lowercase();
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
@@ -116,7 +116,7 @@ fn search(
     Ok((rows, Some(format!("t{}", position.join(".")))))
 }
 
-fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>, Error> {
+fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>> {
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
     for (path, ino) in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();

@@ -16,9 +16,9 @@ use rustix::io::Errno;
 
 use crate::metadata::{InodeRecord, MetadataError, RenameMode, overriding_flags};
 use crate::node::Found;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Expected;
 use crate::replication::ContentName;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
@@ -49,7 +49,7 @@ fn errno(error: VfsError) -> Errno {
     Errno::from_raw_os_error(error.errno().0)
 }
 
-fn refused(errno: Errno, what: &str) -> Failure {
+fn refused(errno: Errno, what: &str) -> Error {
     let (code, why) = match errno {
         Errno::NOTEMPTY => {
             (ErrorCode::Busy, "directory not empty; remove its entries first".into())
@@ -61,12 +61,12 @@ fn refused(errno: Errno, what: &str) -> Failure {
         }
         errno => (ErrorCode::Failed, errno.to_string()),
     };
-    Failure::new(code, format!("{what}: {why}"))
+    Error::new(code, format!("{what}: {why}"))
 }
 
 impl EntryPath {
     /// Fails with `Denied` if an immutable or append-only flag forbids changing the entry.
-    pub fn check_flags(&self, volume: &Volume) -> Result<(), Failure> {
+    pub fn check_flags(&self, volume: &Volume) -> Result<()> {
         let permitted = volume.namespace.tree.permit_entry_change(self.parent, &self.name);
         permitted.map_err(|error| vfs_failure(error.into(), &self.what))
     }
@@ -79,20 +79,19 @@ impl EntryPath {
         &self,
         volume: &Volume,
         expected: &Expected,
-    ) -> Result<Option<(Ino, InodeRecord)>, Failure> {
+    ) -> Result<Option<(Ino, InodeRecord)>> {
         let what = &self.what;
         let existing = match volume.vfs.lookup(self.parent, &self.name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => None,
             existing => Some(existing.map_err(|e| vfs_failure(e, what))?),
         };
-        let changed = |why: &str| Err(Failure::new(ErrorCode::Changed, format!("{what} {why}")));
+        let changed = |why: &str| Err(Error::new(ErrorCode::Changed, format!("{what} {why}")));
         match (&existing, expected) {
             (None, Expected::Nothing | Expected::Whatever)
             | (Some(_), Expected::Something | Expected::Whatever) => Ok(existing),
             (None, _) => changed("does not exist"),
             (Some(_), Expected::Nothing) => {
-                let text = format!("{what} already exists; {HOW_TO_REPLACE}");
-                Err(Failure::new(ErrorCode::Busy, text))
+                Err(busy(format!("{what} already exists; {HOW_TO_REPLACE}")))
             }
             (Some((ino, row)), Expected::Tagged(tags)) => {
                 let tag = found(*ino, row).map(|found| found.tag());
@@ -117,7 +116,7 @@ impl NameEditor {
 
     /// Opens the entry's parent directory in the mount, without following symbolic links or
     /// crossing mount points. Returns `None` if the volume is not mounted.
-    fn directory(&self, entry: &EntryPath) -> Result<Option<OwnedFd>, Failure> {
+    fn directory(&self, entry: &EntryPath) -> Result<Option<OwnedFd>> {
         let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
         let refused = |errno| refused(errno, &entry.what);
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -137,7 +136,7 @@ impl NameEditor {
     }
 
     /// Renames `from`, which is in the same directory, over `entry`.
-    pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
+    pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
         let renamed = if let Some(at) = self.directory(entry)? {
             rustix::fs::renameat(&at, from.as_bytes(), &at, entry.name.as_bytes())
         } else {
@@ -149,7 +148,7 @@ impl NameEditor {
     }
 
     /// Renames `from`, which is in the same directory, to `entry`, which must not exist.
-    pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
+    pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
         let old = from.as_bytes();
         let new = entry.name.as_bytes();
         entry.check_flags(volume)?;
@@ -169,7 +168,7 @@ impl NameEditor {
     }
 
     /// Moves `from` to `to`, which must not exist.
-    pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<(), Failure> {
+    pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<()> {
         let renamed = if let Some((old, new)) = self.directory(from)?.zip(self.directory(to)?) {
             let (old_name, new_name) = (from.name.as_bytes(), to.name.as_bytes());
             rustix::fs::renameat_with(old, old_name, new, new_name, RenameFlags::NOREPLACE)
@@ -181,12 +180,7 @@ impl NameEditor {
     }
 
     /// Recursively removes a file or directory. Symbolic links are removed, not followed.
-    pub fn remove_all(
-        &self,
-        volume: &Volume,
-        entry: &EntryPath,
-        kind: FileKind,
-    ) -> Result<(), Failure> {
+    pub fn remove_all(&self, volume: &Volume, entry: &EntryPath, kind: FileKind) -> Result<()> {
         if kind != FileKind::Directory {
             return self.remove(volume, entry, kind);
         }
@@ -199,7 +193,7 @@ impl NameEditor {
     }
 
     /// Removes a name that a search of the metadata has found, unless it has changed since.
-    pub fn remove_found(&self, volume: &Volume, file: &ContentName) -> Result<(), Failure> {
+    pub fn remove_found(&self, volume: &Volume, file: &ContentName) -> Result<()> {
         let path = volume.namespace.path_of(file.parent).map_err(failed)?.unwrap_or_default();
         let parents = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         let entry = EntryPath {
@@ -217,12 +211,7 @@ impl NameEditor {
     }
 
     /// Removes a file or an empty directory.
-    pub fn remove(
-        &self,
-        volume: &Volume,
-        entry: &EntryPath,
-        kind: FileKind,
-    ) -> Result<(), Failure> {
+    pub fn remove(&self, volume: &Volume, entry: &EntryPath, kind: FileKind) -> Result<()> {
         let is_directory = kind == FileKind::Directory;
         let removed = if let Some(at) = self.directory(entry)? {
             let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };

@@ -2,25 +2,24 @@
 
 use super::access::{may_change, may_reach};
 use super::upload::resolve_entry;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::auth::Access;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::http::{CheckRemoval, RemovalPreview};
 use crate::types::FileKind;
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CheckRemoval>()];
 
 impl Operation for CheckRemoval {
     /// Fails for the same reasons as [`super::upload::remove`].
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovalPreview, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovalPreview> {
         let access = self.user.map_or(Access::All, Access::User);
         may_reach(volume, &access, &self.path)?;
         let entry = resolve_entry(volume, &self.path)?;
         may_change(volume, &access, &entry)?;
         let what = &entry.what;
         let Some((ino, record)) = entry.check(volume, &self.expected)? else {
-            return Err(Error::new(ErrorCode::NotFound, format!("{what} does not exist")));
+            return Err(not_found(format!("{what} does not exist")));
         };
         let busy = |cause: &str| Err(Error::new(ErrorCode::Busy, format!("{what}: {cause}")));
         if ino.is_frozen() {

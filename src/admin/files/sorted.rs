@@ -9,11 +9,10 @@ use std::collections::BinaryHeap;
 
 use percent_encoding::percent_decode_str;
 
-use crate::admin::error::{Error, failed};
 use crate::admin::pin::cursor::cursor_error;
 use crate::metadata::MetadataError;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::files::{FileOrder, SortBy};
+use crate::types::error::{Result, busy, failed};
 use crate::types::{FileKind, Ino, path_in_url};
 use crate::vfs::{HIDDEN, VfsError};
 use crate::volume::Volume;
@@ -96,12 +95,7 @@ pub(super) struct SortedPage {
 }
 
 /// Returns the number by which an entry is sorted, or `None` if it was removed concurrently.
-fn sort_number(
-    volume: &Volume,
-    by: SortBy,
-    ino: Ino,
-    is_file: bool,
-) -> Result<Option<i128>, Error> {
+fn sort_number(volume: &Volume, by: SortBy, ino: Ino, is_file: bool) -> Result<Option<i128>> {
     if by == SortBy::Name || (by == SortBy::Size && !is_file) {
         return Ok(Some(0));
     }
@@ -123,14 +117,14 @@ pub(super) fn sorted_page(
     order: FileOrder,
     limit: usize,
     after: Option<&str>,
-) -> Result<SortedPage, Error> {
+) -> Result<SortedPage> {
     let after = after.map(|cursor| SortKey::from_cursor(order, cursor).ok_or_else(cursor_error));
     let after = after.transpose()?;
     let mut first = BinaryHeap::with_capacity(limit + 1);
     let (mut cookie, mut total, mut has_more) = (0, 0, false);
     loop {
         if volume.shutdown.is_triggered() {
-            return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+            return Err(busy("the volume is being unmounted"));
         }
         let batch = volume.namespace.read_directory(directory, cookie, BATCH).map_err(failed)?;
         for (name, entry) in batch.entries {

@@ -2,7 +2,7 @@
 //! directory see them arrive, and never see them incomplete.
 
 use super::names::{EntryPath, NameEditor};
-use crate::admin::error::{Error, failed};
+use crate::types::error::{Result, failed};
 use crate::types::{Ino, Name};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
@@ -21,11 +21,7 @@ impl StagingName {
     }
 
     /// Calls `work` with the hidden name, and removes what it leaves there if it fails.
-    pub fn with<T>(
-        &mut self,
-        volume: &Volume,
-        work: impl FnOnce(&Name) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+    pub fn with<T>(&mut self, volume: &Volume, work: impl FnOnce(&Name) -> Result<T>) -> Result<T> {
         let (name, spool) = if let Some(hidden) = self.hidden.take() {
             hidden
         } else {
@@ -52,8 +48,8 @@ impl StagingName {
         volume: &Volume,
         editor: &NameEditor,
         entry: &EntryPath,
-        make: impl FnOnce(&Name) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+        make: impl FnOnce(&Name) -> Result<T>,
+    ) -> Result<T> {
         self.with(volume, |hidden| {
             let made = make(hidden)?;
             editor.publish(volume, hidden, entry)?;
@@ -62,7 +58,7 @@ impl StagingName {
     }
 
     /// Drops the crash record, once no power failure can bring the hidden name back.
-    pub fn close(self, volume: &Volume) -> Result<(), Error> {
+    pub fn close(self, volume: &Volume) -> Result<()> {
         match self.hidden {
             Some(_spool) => volume.namespace.engine().persist().map_err(failed),
             None => Ok(()),

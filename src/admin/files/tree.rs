@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::types::error::{Result, busy, failed};
 use crate::types::{Cid, Ino};
 use crate::volume::Volume;
 
@@ -10,16 +10,16 @@ use crate::volume::Volume;
 pub(crate) fn each_file(
     volume: &Volume,
     top: Ino,
-    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
-) -> Result<(), Failure> {
+    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>>,
+) -> Result<()> {
     each_file_until(volume, top, visit).map(drop)
 }
 
 /// Visits all non-empty files: first the live tree, then the snapshots.
 pub(crate) fn each_file_of_all(
     volume: &Volume,
-    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
-) -> Result<(), Failure> {
+    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>>,
+) -> Result<()> {
     if each_file_until(volume, Ino::ROOT, visit)? {
         each_file_until(volume, Ino::SNAPSHOTS, visit)?;
     }
@@ -30,12 +30,12 @@ pub(crate) fn each_file_of_all(
 fn each_file_until(
     volume: &Volume,
     top: Ino,
-    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
-) -> Result<bool, Failure> {
+    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>>,
+) -> Result<bool> {
     let mut outcome = Ok(());
     let walked = volume.namespace.each_file(top, &mut |ino, root| {
         if volume.shutdown.is_triggered() {
-            outcome = Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+            outcome = Err(busy("the volume is being unmounted"));
             return ControlFlow::Break(());
         }
         visit(ino, *root).unwrap_or_else(|failure| {

@@ -14,10 +14,10 @@ use crate::admin::backup::car_import::{Unpacking, import};
 use crate::admin::backup::transfer::resolve_new_entry;
 use crate::metadata::{RenameMode, overriding_flags};
 use crate::protocol::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::request::{decode, encode};
 use crate::replication::Patience;
+use crate::types::error::{Error, ErrorCode, Failure, Result, busy, failed, not_found, usage};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use crate::volume::Volume;
@@ -43,14 +43,11 @@ pub(crate) struct FileUpload {
 }
 
 /// Resolves the parent directory of `path`. The entry itself need not exist.
-pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath, Failure> {
+pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath> {
     let (mut parents, what) = split_path(path)?;
-    let name = parents
-        .pop()
-        .ok_or_else(|| Failure::new(ErrorCode::Usage, "the path must name a file, not the root"))?;
+    let name = parents.pop().ok_or_else(|| usage("the path must name a file, not the root"))?;
     if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
-        let text = format!("names that begin with {HIDDEN} are reserved");
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(format!("names that begin with {HIDDEN} are reserved")));
     }
     let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &what))?;
     Ok(EntryPath { parents, parent, name, what })
@@ -63,13 +60,15 @@ impl FileUpload {
         name_editor: Arc<NameEditor>,
         (path, access): (&[u8], &Access),
         expected: Expected,
-    ) -> Result<Box<dyn Upload>, Failure> {
+    ) -> Result<Box<dyn Upload>> {
         let entry = resolve_entry(&volume, path)?;
         let owner = may_change(&volume, access, &entry)?;
         let before = entry.check(&volume, &expected)?;
         if before.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
-            let text = format!("{} is not a regular file and cannot be replaced", entry.what);
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(busy(format!(
+                "{} is not a regular file and cannot be replaced",
+                entry.what
+            )));
         }
         may_replace(owner, before.as_ref().map(|(_, row)| row), &entry.what)?;
         let (parent, what) = (entry.parent, &entry.what);
@@ -104,13 +103,13 @@ impl FileUpload {
         Ok(Box::new(sent))
     }
 
-    fn handle(&self) -> Result<HandleId, Failure> {
+    fn handle(&self) -> Result<HandleId> {
         self.handle.ok_or_else(|| failed("the file is already closed"))
     }
 
     /// Closes the file, which waits for the replicas that its policy requires, and renames it into
     /// place. Returns `true` if it replaced no file.
-    fn close_and_rename(&mut self) -> Result<bool, Failure> {
+    fn close_and_rename(&mut self) -> Result<bool> {
         let (vfs, handle, entry) = (Arc::clone(&self.volume.vfs), self.handle()?, &self.entry);
         vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.what))?;
         self.handle = None;
@@ -147,12 +146,12 @@ pub(crate) fn remove(
     name_editor: &NameEditor,
     (path, access): (&[u8], &Access),
     expected: &Expected,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let entry = resolve_entry(volume, path)?;
     may_change(volume, access, &entry)?;
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
-    let none = || Failure::new(ErrorCode::NotFound, format!("{} does not exist", entry.what));
+    let none = || not_found(format!("{} does not exist", entry.what));
     let (_, row) = existing.ok_or_else(none)?;
     name_editor.remove(volume, &entry, row.kind)?;
     drop(lock);
@@ -161,7 +160,7 @@ pub(crate) fn remove(
 }
 
 /// Waits for the replicas that the policy requires, then describes the uploaded path.
-fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
+fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written> {
     let synced = sync(volume, path, Patience::FromStart, &mut |_| {})?;
     let mut info = describe(volume, path)?;
     // `Info` holds the result as its serialized name.
@@ -182,7 +181,7 @@ pub(crate) struct ArchiveUpload {
 
 impl ArchiveUpload {
     /// Starts an archive upload to a path that does not exist.
-    pub fn begin(volume: Arc<Volume>, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
+    pub fn begin(volume: Arc<Volume>, path: &[u8]) -> Result<Box<dyn Upload>> {
         resolve_new_entry(&volume, path)?;
         let file = tempfile::tempfile_in(&volume.dir).map_err(failed)?;
         Ok(Box::new(Self { volume, path: path.to_vec(), file }))
@@ -191,7 +190,7 @@ impl ArchiveUpload {
 
 impl Upload for ArchiveUpload {
     fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
-        self.file.write_all(data).map_err(failed)
+        Ok(self.file.write_all(data).map_err(failed)?)
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
@@ -200,11 +199,11 @@ impl Upload for ArchiveUpload {
         import(&volume, &path, (file, Unpacking::Files), &mut |_| {}).map_err(|failure| {
             match failure.code {
                 // The damage is in the client's archive, not in the volume.
-                ErrorCode::Damaged => Failure { code: ErrorCode::Usage, ..failure },
+                ErrorCode::Damaged => Error::from_source(ErrorCode::Usage, failure),
                 _ => failure,
             }
         })?;
-        written_response(&volume, &path, true)
+        Ok(written_response(&volume, &path, true)?)
     }
 }
 
@@ -221,7 +220,7 @@ impl Upload for FileUpload {
 
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
         let is_new = self.close_and_rename()?;
-        written_response(&self.volume, &self.path, is_new)
+        Ok(written_response(&self.volume, &self.path, is_new)?)
     }
 }
 

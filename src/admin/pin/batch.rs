@@ -4,10 +4,9 @@ use std::time::{Duration, Instant};
 
 use super::select::each_pin;
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::pins::What;
+use crate::types::error::{Result, busy, failed};
 use crate::types::input::duration::format_duration;
 use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
@@ -83,7 +82,7 @@ pub(super) struct Meter {
 
 impl Meter {
     /// Sizes the selection. This also validates every selector before any work starts.
-    pub fn start(volume: &Volume, of: &[What], what: String) -> Result<Self, Error> {
+    pub fn start(volume: &Volume, of: &[What], what: String) -> Result<Self> {
         let (mut total_pins, mut total_bytes) = (0, 0u64);
         each_pin(volume, of, &mut |_, _, record| {
             total_pins += 1;
@@ -133,12 +132,12 @@ pub(super) fn must_wait(volume: &Volume, requested: bool) -> bool {
 }
 
 /// Pauses a wait. Fails once the volume is closing, or the process `client` has exited.
-pub(crate) fn sleep_unless_closing(volume: &Volume, client: i32) -> Result<(), Error> {
+pub(crate) fn sleep_unless_closing(volume: &Volume, client: i32) -> Result<()> {
     if volume.shutdown.wait(POLL_INTERVAL) {
-        return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+        return Err(busy("the volume is being unmounted"));
     }
     let cause = Interruption::of_client(volume, client).cause().map_err(failed)?;
-    cause.map_or(Ok(()), |cause| Err(Error::new(ErrorCode::Busy, cause)))
+    cause.map_or(Ok(()), |cause| Err(busy(cause)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Encodes and decodes the pagination cursors of pin and queue listings.
 
-use crate::admin::error::{Error, usage};
+use crate::types::error::{Error, Result, usage};
 use crate::types::hex;
 
 pub(crate) fn cursor_error() -> Error {
@@ -13,7 +13,7 @@ pub(crate) fn cursor_of_key(key: &[u8]) -> String {
 }
 
 /// Decodes a cursor into its index key.
-pub(crate) fn key_of_cursor(text: &str) -> Result<Vec<u8>, Error> {
+pub(crate) fn key_of_cursor(text: &str) -> Result<Vec<u8>> {
     let digits = text.strip_prefix('k').filter(|hex| hex.is_ascii() && hex.len().is_multiple_of(2));
     let digits = digits.ok_or_else(cursor_error)?;
     let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();

@@ -1,8 +1,8 @@
 //! Converts pins, paths and timestamps to their form in responses.
 
-use crate::admin::error::{Error, failed};
 use crate::protocol::operations::pins::{Copy, ListedPin, PinDetails, QueueRow};
 use crate::replication::{ShownCopy, ShownPin, ShownRow};
+use crate::types::error::{Result, failed};
 use crate::types::{Cid, Timestamp, printable_path};
 use crate::volume::Volume;
 
@@ -14,7 +14,7 @@ const MAX_PATHS: u64 = 5;
 pub(super) fn fill_paths<'p>(
     volume: &Volume,
     pins: impl Iterator<Item = &'p mut ListedPin>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut unnamed: Vec<&mut ListedPin> = pins.filter(|pin| pin.path.is_none()).collect();
     find_paths(volume, unnamed.iter_mut().map(|pin| &mut pin.details))?;
     for pin in unnamed {
@@ -27,7 +27,7 @@ pub(super) fn fill_paths<'p>(
 pub(super) fn find_paths<'p>(
     volume: &Volume,
     pins: impl Iterator<Item = &'p mut PinDetails>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let pins: Vec<(Cid, &mut PinDetails)> =
         pins.filter_map(|pin| Some((pin.cid.parse().ok()?, pin))).collect();
     let roots: Vec<(Cid, u64)> = pins.iter().map(|(root, pin)| (*root, pin.files)).collect();

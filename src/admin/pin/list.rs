@@ -1,10 +1,10 @@
 //! `cairn pin ls`: one page of pins, in index order or in tree order below a path.
 
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::pins::{ListPins, PinListing, What};
 use crate::replication::{PinFilter, PinQuery};
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::cid::{is_cid_reference, parse_cid};
 use crate::types::{BackendId, FileKind, printable};
 use crate::volume::Volume;
@@ -24,7 +24,7 @@ const PLAN_BATCH: usize = 64;
 const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// Returns the start and end of the range of binary CIDs whose text form begins with `text`.
-fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Error> {
+fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     if is_cid_reference(text) {
         let cid = parse_cid(text).map_err(usage)?.narrow();
         let bytes = stored_cid_version(volume, cid)?.to_bytes();
@@ -53,14 +53,14 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Error> {
 }
 
 impl Operation for ListPins {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PinListing, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PinListing> {
         let mut page = list(volume, &self)?;
         fill_paths(volume, page.pins.iter_mut())?;
         Ok(page)
     }
 }
 
-fn list(volume: &Volume, request: &ListPins) -> Result<PinListing, Error> {
+fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
     let ListPins {
         state,
         backend,
@@ -120,7 +120,7 @@ fn list_below(
     path: &[u8],
     query: &PinQuery,
     after: Option<&str>,
-) -> Result<PinListing, Error> {
+) -> Result<PinListing> {
     let (ino, _) = resolve(volume, path)?;
     let (namespace, replicator) = (&volume.namespace, &volume.replicator);
     let mut pins = Vec::new();

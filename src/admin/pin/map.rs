@@ -2,13 +2,13 @@
 
 use super::format::{display_path, rfc3339};
 use super::select::content_of;
-use crate::admin::error::{Error, failed};
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{ContentRecord, PinState};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::pins::{MapPins, PinMap, PinMapRow};
 use crate::replication::machine::since;
+use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Timestamp, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
@@ -26,7 +26,7 @@ const MAX_ROWS: usize = 200;
 const PROGRESS_EVERY: u64 = 4096;
 
 impl Operation for MapPins {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinMap, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinMap> {
         map(volume, &self.path, progress)
     }
 }
@@ -46,11 +46,7 @@ fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
 }
 
 /// Counts the files below a directory, with one row per direct child.
-fn map(
-    volume: &Volume,
-    path: &[u8],
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<PinMap, Error> {
+fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -> Result<PinMap> {
     let (ino, _) = resolve(volume, path)?;
     let now = volume.clock.now();
     let mut walk = TreeWalk::below(ino, Vec::new());

@@ -3,10 +3,8 @@
 use super::cursor::{cursor_of_key, key_of_cursor};
 use super::format::{find_paths, pin_details};
 use super::select::each_pin;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, PinOrder};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::pins::{Paused, What, Work};
 use crate::protocol::operations::queue::{
@@ -15,6 +13,7 @@ use crate::protocol::operations::queue::{
 };
 use crate::replication::ShownItem;
 use crate::types::Cid;
+use crate::types::error::{Result, failed, usage};
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
@@ -30,31 +29,31 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 const PAGE: usize = 512;
 
 impl Operation for ListQueue {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueueListing, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueueListing> {
         list(volume, self.limit, self.after.as_deref())
     }
 }
 
 impl Operation for PauseQueue {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses> {
         pause(volume, self.backend.as_deref(), true)
     }
 }
 
 impl Operation for ResumeQueue {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses> {
         pause(volume, self.backend.as_deref(), false)
     }
 }
 
 impl Operation for RetryQueued {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsRetried, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsRetried> {
         retry(volume, &self.of, progress)
     }
 }
 
 impl Operation for CancelQueued {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsCancelled, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsCancelled> {
         cancel(volume, &self.of, progress)
     }
 }
@@ -69,12 +68,12 @@ fn paused(volume: &Volume) -> Paused {
     Paused { all: volume.registry.fleet().read().is_paused(), backends: ids }
 }
 
-fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing, Error> {
+fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing> {
     let after = after.map(key_of_cursor).transpose()?;
     if after.as_ref().is_some_and(|key| !PinOrder::Waiting.has(key)) {
         let text =
             "--after is not a valid cursor for the queue; omit it to start from the beginning";
-        return Err(Error::new(ErrorCode::Usage, text));
+        return Err(usage(text));
     }
     let found = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
     let pending = volume.namespace.stats().queued;
@@ -98,7 +97,7 @@ fn queue_item(item: &ShownItem) -> QueueItem {
     QueueItem { details: pin_details(&item.pin), work: work.collect(), eta_s: item.eta_s }
 }
 
-fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePauses, Error> {
+fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePauses> {
     let id = backend.map(|id| known_backend(volume, id)).transpose()?;
     let record = {
         let mut fleet = volume.registry.fleet().write();
@@ -121,7 +120,7 @@ fn retry(
     volume: &Volume,
     of: &[What],
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<PinsRetried, Error> {
+) -> Result<PinsRetried> {
     let mut contents = 0u64;
     if of.is_empty() {
         let total = Some(volume.namespace.stats().queued);
@@ -156,7 +155,7 @@ fn cancel(
     volume: &Volume,
     of: &[What],
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<PinsCancelled, Error> {
+) -> Result<PinsCancelled> {
     let (mut contents, mut cancelled) = (0u64, 0u64);
     each_pin(volume, of, &mut |_, root, _| {
         contents += 1;

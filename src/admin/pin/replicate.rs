@@ -3,22 +3,18 @@
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::replicate_to::replicate_to;
 use super::select::each_pin;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::Progress;
 use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, What};
 use crate::replication::CopyStatus;
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{Cid, counted};
 use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicatePins>()];
 
 impl Operation for ReplicatePins {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<PinsReplicated, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<PinsReplicated> {
         let wait = must_wait(volume, self.wait);
         match self.to {
             Some(to) => replicate_to(volume, client, &self.of, &to, wait, progress),
@@ -46,7 +42,7 @@ struct Replication<'v> {
 
 impl Replication<'_> {
     /// Retries the pins of `page` and empties it. With `wait`, returns once all have ended.
-    fn run_page(&mut self, page: &mut Vec<Requested>, progress: Progress<'_>) -> Result<(), Error> {
+    fn run_page(&mut self, page: &mut Vec<Requested>, progress: Progress<'_>) -> Result<()> {
         let roots: Vec<Cid> = page.iter().map(|pin| pin.root).collect();
         self.volume.replicator.retry(&roots).map_err(failed)?;
         while !page.is_empty() {
@@ -81,7 +77,7 @@ fn replicate(
     of: &[What],
     wait: bool,
     progress: Progress<'_>,
-) -> Result<PinsReplicated, Error> {
+) -> Result<PinsReplicated> {
     let meter = Meter::start(volume, of, "files replicated".into())?;
     let mut work =
         Replication { volume, client, wait, meter, complete: 0, short: Failures::default() };
@@ -111,7 +107,7 @@ fn replicate(
 
 /// Returns an empty string if the pin has reached its target, the reason if it cannot get more
 /// replicas now, or `None` while work is in progress.
-fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>, Error> {
+fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>> {
     let Some(record) = volume.namespace.content(root).map_err(failed)? else {
         return Ok(Some(String::new()));
     };

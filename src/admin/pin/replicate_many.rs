@@ -1,13 +1,12 @@
 //! Replicates pins to several backends in one request, and optionally verifies the replicas.
 
 use super::select::each_content;
-use crate::admin::error::{Error, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::http::{
     BackendReplicas, ReplicateToBackends, ReplicatedToBackends,
 };
 use crate::protocol::operations::pins::{ReplicatePins, VerifyPins, What};
+use crate::types::error::{Error, ErrorCode, Result, usage};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
@@ -16,7 +15,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicateToBackends>()
 const LOCAL: &str = "local";
 
 /// Returns the number of selected pins. With `must_be_local`, fails unless the local store has each.
-fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64, Error> {
+fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64> {
     let mut count = 0;
     each_content(volume, of, &mut |label, _, record| {
         count += 1;
@@ -32,17 +31,17 @@ fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64, 
 }
 
 /// Runs `request` as one step of a larger operation.
-fn run_step<R: Operation>(request: R, context: &mut Context<'_>) -> Result<R::Response, Error> {
+fn run_step<R: Operation>(request: R, context: &mut Context<'_>) -> Result<R::Response> {
     let Context { volume, mountpoint, sql, client, .. } = *context;
     request.run(Context { volume, mountpoint, sql, client, progress: &mut *context.progress })
 }
 
 impl Operation for ReplicateToBackends {
-    fn run(self, mut context: Context<'_>) -> Result<ReplicatedToBackends, Error> {
+    fn run(self, mut context: Context<'_>) -> Result<ReplicatedToBackends> {
         let Self { of, backends: ids, verify, wait } = self;
         // Validate everything before the first upload.
         for id in ids.iter().filter(|id| *id != LOCAL) {
-            known_backend(context.volume, id).map_err(|failure| usage(failure.message))?;
+            known_backend(context.volume, id).map_err(usage)?;
         }
         let contents = count_pins(context.volume, &of, ids.iter().any(|id| id == LOCAL))?;
         let mut replicate = |to: Option<&String>| {
@@ -57,7 +56,7 @@ impl Operation for ReplicateToBackends {
             let there_before = if id == LOCAL {
                 Ok(contents)
             } else {
-                let result = replicate(Some(id)).map_err(Failure::from);
+                let result = replicate(Some(id));
                 result.map(|result| result.there_before.unwrap_or_default())
             };
             match there_before {
@@ -65,9 +64,9 @@ impl Operation for ReplicateToBackends {
                     backends.push(BackendReplicas { backend: id.clone(), there_before });
                 }
                 Err(failure) if failure.code == ErrorCode::Degraded => {
-                    failures.push(failure.message);
+                    failures.push(failure.to_string());
                 }
-                Err(failure) => return Err(failure.into()),
+                Err(failure) => return Err(failure),
             }
         }
         if !failures.is_empty() {

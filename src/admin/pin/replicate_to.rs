@@ -5,13 +5,12 @@
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, sleep_unless_closing};
 use super::select::each_pin;
-use crate::admin::error::{Error, failed};
 use crate::metadata::ContentRecord;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::Progress;
 use crate::protocol::operations::pins::{PinsReplicated, What};
 use crate::replication::BackendState;
 use crate::replication::machine::Job;
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{BackendId, Cid, counted};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
@@ -65,7 +64,7 @@ impl Placement<'_> {
         label: &str,
         (root, record): (Cid, &ContentRecord),
         progress: Progress<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let (volume, id) = (self.volume, self.id);
         // Retry while the pin is in flight or the backend's queue is full; earlier requests run
         // first, and may create the replica.
@@ -97,7 +96,7 @@ impl Placement<'_> {
     }
 
     /// Waits briefly, then removes finished uploads from the window and counts their results.
-    fn poll(&mut self, progress: Progress<'_>) -> Result<(), Error> {
+    fn poll(&mut self, progress: Progress<'_>) -> Result<()> {
         sleep_unless_closing(self.volume, self.client)?;
         for upload in std::mem::take(&mut self.window) {
             // Read in this order, so that an upload that ends in between does not count as failed.
@@ -121,7 +120,7 @@ impl Placement<'_> {
     }
 
     /// Explains an upload that ended without a replica. A pin at its target has no queue row.
-    fn failure_cause(&self, root: &Cid, record: &ContentRecord) -> Result<String, Error> {
+    fn failure_cause(&self, root: &Cid, record: &ContentRecord) -> Result<String> {
         let row = self.volume.namespace.queue_row(root).map_err(failed)?;
         let backend = self.volume.registry.statuses().into_iter().find(|one| one.id == *self.id);
         let causes = [
@@ -142,7 +141,7 @@ pub(crate) fn replicate_to(
     to: &str,
     wait: bool,
     progress: Progress<'_>,
-) -> Result<PinsReplicated, Error> {
+) -> Result<PinsReplicated> {
     let id = known_backend(volume, to)?;
     let mut placement = Placement {
         volume,

@@ -3,11 +3,10 @@
 use std::collections::HashSet;
 
 use super::format::display_path;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::ContentRecord;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::pins::What;
+use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::types::input::cid::parse_cid;
 use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::Volume;
@@ -17,7 +16,7 @@ use crate::volume::lookup::resolve;
 const MAX_DEDUPLICATED: usize = 1 << 18;
 
 /// Returns the pin of a file's last committed content.
-pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>, Error> {
+pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>> {
     let inode = match volume.namespace.inode(ino) {
         // The file was removed concurrently.
         Err(crate::metadata::MetadataError::NotFound) => return Ok(None),
@@ -29,7 +28,7 @@ pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, Conte
 }
 
 /// Looks up a pin by CID. Fails unless a file references it.
-pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Error> {
+pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord)> {
     let root = parse_cid(text).map_err(usage)?.narrow();
     let root = stored_cid_version(volume, root)?;
     let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
@@ -46,7 +45,7 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
 
 /// Returns the CID under which the pin of `root` is stored: that of either version, or the block
 /// file of an imported directory.
-pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Error> {
+pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid> {
     let alias = Some(cid::raw_alias(&root)).filter(|_| root.codec() == cid::DAG_PB);
     for form in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
         if volume.namespace.content(&form).map_err(failed)?.is_some() {
@@ -61,8 +60,8 @@ pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Erro
 pub(super) fn each_pin(
     volume: &Volume,
     of: &[What],
-    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<(), Error>,
-) -> Result<u64, Error> {
+    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
+) -> Result<u64> {
     let mut by_cid = Vec::new();
     for selector in of {
         if let What::Cid(text) = selector {
@@ -93,8 +92,8 @@ pub(super) fn each_pin(
 pub(crate) fn each_content(
     volume: &Volume,
     of: &[What],
-    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<(), Error>,
-) -> Result<(), Error> {
+    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
+) -> Result<()> {
     if of.iter().any(|selector| matches!(selector, What::Path(_))) {
         volume.vfs.commit_all().map_err(failed)?;
     }

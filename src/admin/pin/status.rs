@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::format::{display_path, fill_paths, listed_pin};
 use super::select::{each_content, find_pin};
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{CopyState, PinState};
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -14,6 +13,7 @@ use crate::protocol::operations::pins::{
 };
 use crate::replication::machine::CopyCounts;
 use crate::types::FileKind;
+use crate::types::error::{Result, failed};
 use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
@@ -25,7 +25,7 @@ const MAX_AFFECTED_PATHS: usize = 5;
 const PROGRESS_EVERY: u64 = 4096;
 
 impl Operation for GetPinStatus {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinStatus, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinStatus> {
         if self.of.is_empty() {
             return Ok(PinStatus::Totals(totals(volume)));
         }
@@ -72,7 +72,7 @@ fn directory_totals(
     volume: &Volume,
     directory: &What,
     progress: Progress<'_>,
-) -> Result<DirectoryTotals, Error> {
+) -> Result<DirectoryTotals> {
     let (mut totals, mut backends) = (DirectoryTotals::default(), BTreeMap::new());
     each_content(volume, std::slice::from_ref(directory), &mut |path, _, record| {
         totals.files += 1;
@@ -108,7 +108,7 @@ fn directory_totals(
     Ok(totals)
 }
 
-fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<SelectedPin>, Error> {
+fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<SelectedPin>> {
     let mut pins = Vec::new();
     for selector in of {
         let (path, content) = match selector {

@@ -6,14 +6,13 @@ use std::ops::ControlFlow;
 use super::format::display_path;
 use super::select::{content_of, each_content, find_pin};
 use super::unpin_preview::UnpinEffect;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::policy::rules;
 use crate::metadata::{ContentRecord, EventKind};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{PinsUnpinned, Unpin, UnpinnedPath, What};
+use crate::types::error::{Error, Result, busy, failed, usage};
 use crate::types::{Cid, Ino};
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::{Volume, record_event};
@@ -28,14 +27,14 @@ const MAX_FILES: usize = 1000;
 const MAX_LISTED_PATHS: usize = 4;
 
 impl Operation for Unpin {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsUnpinned, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsUnpinned> {
         unpin(volume, &self, progress)
     }
 }
 
 /// Unpins the given paths and, with `files`, all files that have the given CIDs. All arguments are
 /// validated before anything changes.
-fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned, Error> {
+fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned> {
     let &Unpin { ref of, files, dry_run } = request;
     let (mut roots, mut tops) = (Vec::<Cid>::new(), HashSet::new());
     for selector in of {
@@ -56,11 +55,10 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         return Err(refusal(volume, root, &files_by_root)?);
     }
     if files_by_root.values().map(Vec::len).sum::<usize>() > MAX_FILES {
-        let text = format!(
+        return Err(usage(format!(
             "more than {MAX_FILES} files use these pins, and each would need its own policy; \
              unpin their directories instead (`cairn pin unpin PATH`)"
-        );
-        return Err(usage(text));
+        )));
     }
     // The policies in a snapshot cannot change, so its files keep their replicas.
     for (root, inos) in &mut files_by_root {
@@ -124,7 +122,7 @@ fn files_of(
     roots: &[Cid],
     most: usize,
     progress: Progress<'_>,
-) -> Result<BTreeMap<Cid, Vec<Ino>>, Error> {
+) -> Result<BTreeMap<Cid, Vec<Ino>>> {
     let mut found: BTreeMap<Cid, Vec<Ino>> = BTreeMap::new();
     if roots.is_empty() {
         return Ok(found);
@@ -152,11 +150,7 @@ fn files_of(
 }
 
 /// Builds the error for a CID that files still reference.
-fn refusal(
-    volume: &Volume,
-    root: &Cid,
-    files_by_root: &BTreeMap<Cid, Vec<Ino>>,
-) -> Result<Error, Error> {
+fn refusal(volume: &Volume, root: &Cid, files_by_root: &BTreeMap<Cid, Vec<Ino>>) -> Result<Error> {
     let refs = volume.namespace.content(root).map_err(failed)?.map_or(0, |record| record.refs);
     let mut named = Vec::new();
     for ino in files_by_root.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {
@@ -169,7 +163,7 @@ fn refusal(
             "cannot unpin {root}: its file is deleted but still open, or is being modified; \
              close the file to release the pin, or try again"
         );
-        return Ok(Error::new(ErrorCode::Busy, text));
+        return Ok(busy(text));
     }
     let more = refs.saturating_sub(named.len() as u64);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -188,7 +182,7 @@ fn unpin_path(
     found_by: Option<&Cid>,
     dry_run: bool,
     progress: Progress<'_>,
-) -> Result<UnpinnedPath, Error> {
+) -> Result<UnpinnedPath> {
     let (mut contents, mut shared, mut copies) = (0u64, 0u64, 0u64);
     let mut count = |record: &ContentRecord| {
         contents += 1;
@@ -202,11 +196,10 @@ fn unpin_path(
     if let Some(root) = found_by {
         let has = content_of(volume, ino)?.filter(|(now, _)| now == root);
         let Some((_, record)) = has else {
-            let text = format!(
+            return Err(busy(format!(
                 "{text} changed during the request; the paths before it were unpinned; run \
                  the command again"
-            );
-            return Err(Error::new(ErrorCode::Busy, text));
+            )));
         };
         count(&record);
     } else {

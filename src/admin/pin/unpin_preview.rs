@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use crate::admin::error::Error;
 use crate::admin::files::tree::{each_file, each_file_of_all};
 use crate::metadata::{ContentRecord, MetadataError};
-use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::BackendTotals;
 use crate::replication::Policy;
 use crate::replication::machine::{Content, Job, Moment, forecast};
+use crate::types::error::{Result, failed};
 use crate::types::{BackendId, Cid, Ino};
 use crate::volume::Volume;
 
@@ -52,7 +51,7 @@ impl UnpinEffect {
         tops: &HashSet<Ino>,
         rule: &str,
         progress: Progress<'_>,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let machine = volume.replicator.machine();
         let locations = machine.places();
         let moment = machine.moment(&locations);
@@ -138,7 +137,7 @@ struct RuleChange<'c> {
 
 impl RuleChange<'_> {
     /// Returns a file's policy after the change, and the outermost changed inode that contains it.
-    fn policy_of(&self, ino: Ino) -> Result<(Policy, Option<Ino>), Failure> {
+    fn policy_of(&self, ino: Ino) -> Result<(Policy, Option<Ino>)> {
         let (mut rules, mut outermost, mut at) = (Vec::new(), None, ino);
         loop {
             let inode = match self.volume.namespace.inode(at) {

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::select::each_pin;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::CopyState;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{PinsVerified, VerifyPins, What};
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{ReplicationError, Replicator};
+use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
 use crate::types::{BackendId, Cid, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
@@ -55,16 +54,15 @@ struct VerificationTally {
 
 impl VerificationTally {
     /// Fails if a replica is bad or could not be read.
-    fn check(&self) -> Result<(), Error> {
+    fn check(&self) -> Result<()> {
         if self.bad.count > 0 {
-            let text = format!(
+            return Err(damaged(format!(
                 "{} bad and cannot be repaired now: {}. Data that is readable elsewhere is kept; \
                  run `cairn pin status PATH` to see what is missing, or `cairn backend add URL` to \
                  add a backend for new copies",
                 counted(self.bad.count, "copy is", "copies are"),
                 self.bad.text()
-            );
-            return Err(Error::new(ErrorCode::Damaged, text));
+            )));
         }
         if self.unread.count > 0 {
             let text = format!(
@@ -80,10 +78,7 @@ impl VerificationTally {
 }
 
 impl Operation for VerifyPins {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<PinsVerified, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<PinsVerified> {
         let verified = verify(volume, &self, client, progress);
         // After the verification, which would otherwise not report the damage that this repairs.
         if self.of.iter().any(is_whole_volume) {
@@ -98,7 +93,7 @@ fn verify(
     request: &VerifyPins,
     client: i32,
     progress: Progress<'_>,
-) -> Result<PinsVerified, Error> {
+) -> Result<PinsVerified> {
     let (of, audit, wait) = (&request.of, request.audit, must_wait(volume, request.wait));
     let older = request.older_s.map(Duration::from_secs);
     let job = if audit { Job::Audit } else { Job::Verify };
@@ -213,7 +208,7 @@ fn verify_metadata(
     only: Option<&BackendId>,
     unread: &mut Failures,
     progress: Progress<'_>,
-) -> Result<u64, Error> {
+) -> Result<u64> {
     let (mut repaired, checkpointer) = (0, &volume.checkpointer);
     let locations = volume.registry.fleet().read().places();
     let is_selected = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
@@ -238,7 +233,7 @@ fn reap_finished(
     window: &mut VecDeque<PendingVerification>,
     tally: &mut VerificationTally,
     meter: &mut Meter,
-) -> Result<(), Error> {
+) -> Result<()> {
     let machine = volume.replicator.machine();
     for _ in 0..window.len() {
         let Some(pending) = window.pop_front() else { break };
@@ -256,7 +251,7 @@ fn tally_if_finished(
     volume: &Volume,
     pending: &PendingVerification,
     tally: &mut VerificationTally,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let Some(record) = volume.namespace.content(&pending.root).map_err(failed)? else {
         return Ok(true);
     };

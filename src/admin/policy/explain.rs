@@ -1,19 +1,19 @@
 //! `cairn policy explain`: the source of each rule of a path, and the resulting placement.
 
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::policy::{
     AppliedRule, ContentPolicies, ExplainPolicy, ExplainedCost, ExplainedWait, Part, PathRule,
     Placement, PolicyExplanation, PolicyReference, Step,
 };
 use crate::replication::{self, Policy, split_rule};
+use crate::types::error::{Result, failed};
 use crate::types::{FileKind, printable_path};
 use crate::volume::lookup::{resolve, vfs_failure};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ExplainPolicy>()];
 
 impl Operation for ExplainPolicy {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PolicyExplanation, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PolicyExplanation> {
         let (ino, path) = resolve(volume, &self.path)?;
         let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &path))?;
         let path_rules = volume.vfs.rules_at(ino).map_err(|e| vfs_failure(e, &path))?;

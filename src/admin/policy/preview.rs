@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::admin::error::{Error, failed};
 use crate::metadata::{ContentRecord, PinState};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::policy::{PinStateCounts, PolicyPreview};
 use crate::replication::Policy;
+use crate::types::error::{Result, busy, failed};
 use crate::volume::Volume;
 
 /// Number of pins read per page.
@@ -32,7 +31,7 @@ pub(crate) fn preview(
     policy: &Policy,
     definitions: &BTreeMap<String, String>,
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<PolicyPreview, Error> {
+) -> Result<PolicyPreview> {
     let book = volume.replicator.policies().tried(policy, definitions).map_err(failed)?;
     let (mut before, mut after) = (PinStateCounts::default(), PinStateCounts::default());
     let (mut copies_to_make, mut bytes_to_send, mut copies_to_give_up, mut contents) =
@@ -58,7 +57,7 @@ pub(crate) fn preview(
             total: Some(total),
         });
         if volume.shutdown.is_triggered() {
-            return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+            return Err(busy("the volume is being unmounted"));
         }
     }
     Ok(PolicyPreview {

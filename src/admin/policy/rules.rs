@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::preview::preview;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::config::Config;
 use crate::metadata::EventKind;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::policy::{
     DefinePolicy, DefinedPolicy, ListPolicies, NamedPolicy, PathPolicyChange, Policies,
@@ -16,6 +14,7 @@ use crate::protocol::operations::policy::{
     VolumePolicyChange,
 };
 use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
+use crate::types::error::{Error, Result, busy, failed, not_found, usage};
 use crate::types::{Ino, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
@@ -34,7 +33,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 const MAX_LISTED_PATHS: usize = 10;
 
 impl Operation for ShowPolicy {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<ShownPolicy, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<ShownPolicy> {
         if let Some(name) = &self.name {
             return show_named(volume, name);
         }
@@ -45,7 +44,7 @@ impl Operation for ShowPolicy {
 }
 
 impl Operation for SetPolicy {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PolicyChange, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PolicyChange> {
         match &self.path {
             Some(path) => set_path(volume, path, &self.text, progress).map(PolicyChange::Path),
             None if self.dry_run => {
@@ -58,13 +57,13 @@ impl Operation for SetPolicy {
 }
 
 impl Operation for DefinePolicy {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<DefinedPolicy, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<DefinedPolicy> {
         define(volume, &self.name, &self.text)
     }
 }
 
 impl Operation for ListPolicies {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Policies, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Policies> {
         let definitions = volume.replicator.policies().definitions();
         let policies = definitions.into_iter().map(|(name, definition)| NamedPolicy {
             name,
@@ -81,7 +80,7 @@ impl Operation for ListPolicies {
 }
 
 impl Operation for RemovePolicy {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedPolicy, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedPolicy> {
         remove(volume, &self.name)?;
         Ok(RemovedPolicy { name: self.name })
     }
@@ -90,7 +89,7 @@ impl Operation for RemovePolicy {
 fn rule_failure(error: VfsError, path: &str) -> Error {
     match error {
         VfsError::InvalidPolicy(text) => usage(text),
-        error => vfs_failure(error, path).into(),
+        error => vfs_failure(error, path),
     }
 }
 
@@ -115,7 +114,7 @@ fn apply_policies(
 }
 
 /// Records that every pin has been planned with the current policies.
-fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Error> {
+fn record_applied(volume: &Volume, policy: &Policy) -> Result<()> {
     volume
         .namespace
         .note_policies(policy_fingerprint(policy, &definitions_of(volume)))
@@ -127,13 +126,12 @@ fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Error> {
 pub(crate) fn changed_policy(
     volume: &Volume,
     text: &str,
-) -> Result<(Policy, BTreeMap<String, String>), Error> {
+) -> Result<(Policy, BTreeMap<String, String>)> {
     if let (Some(name), _) = split_rule(text) {
-        let text = format!(
+        return Err(usage(format!(
             "`{name}` is not key=value; a named policy applies to a path: run `cairn policy set \
              {name} PATH` (use the mount root for the whole volume)"
-        );
-        return Err(usage(text));
+        )));
     }
     let policy = volume.policy.read().overridden_by_input(text).map_err(usage)?;
     let definitions = definitions_of(volume);
@@ -150,7 +148,7 @@ pub(crate) fn set_volume(
     volume: &Volume,
     text: &str,
     progress: Progress<'_>,
-) -> Result<VolumePolicyChange, Error> {
+) -> Result<VolumePolicyChange> {
     let (policy, definitions) = changed_policy(volume, text)?;
     let mounted = policy.overridden_by(&volume.policy_override).map_err(usage)?;
     Config::set_policy(&volume.dir, &policy).map_err(failed)?;
@@ -174,7 +172,7 @@ pub(crate) fn set_path(
     path: &[u8],
     text: &str,
     progress: Progress<'_>,
-) -> Result<PathPolicyChange, Error> {
+) -> Result<PathPolicyChange> {
     let (ino, path) = resolve(volume, path)?;
     let text = text.trim();
     let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &path))?;
@@ -200,7 +198,7 @@ fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
 }
 
 /// Creates or changes a named policy, and replans the pins that use it.
-fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy, Error> {
+fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
     let policy = volume.policy.read().clone();
     let checked = check_definition(&policy, name, text).map_err(usage)?;
     let mut definitions = definitions_of(volume);
@@ -221,7 +219,7 @@ fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy, Erro
     })
 }
 
-fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy, Error> {
+fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy> {
     let known = volume.replicator.policies().definitions();
     let definition = known.get(name).ok_or_else(|| not_defined(name, known.keys()))?;
     Ok(ShownPolicy {
@@ -235,14 +233,11 @@ fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy, Error> {
 fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Error {
     let known: Vec<&str> = known.map(String::as_str).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
-    Error::new(
-        ErrorCode::NotFound,
-        format!("policy `{name}` is not defined; defined policies: {known}"),
-    )
+    not_found(format!("policy `{name}` is not defined; defined policies: {known}"))
 }
 
 /// Removes a named policy. Fails if any path uses it.
-fn remove(volume: &Volume, name: &str) -> Result<(), Error> {
+fn remove(volume: &Volume, name: &str) -> Result<()> {
     let policy = volume.policy.read().clone();
     let before = definitions_of(volume);
     let mut definitions = before.clone();
@@ -254,11 +249,10 @@ fn remove(volume: &Volume, name: &str) -> Result<(), Error> {
         if used.is_empty() {
             return Config::set_definition(&volume.dir, name, None).map_err(failed);
         }
-        let text = format!(
+        Err(busy(format!(
             "policy `{name}` is used by {}; assign another policy there first (`cairn policy set`)",
             used.join(", ")
-        );
-        Err(Error::new(ErrorCode::Busy, text))
+        )))
     })();
     if let Err(failure) = removed {
         apply_policies(volume, &policy, &before).map_err(usage)?;
@@ -271,7 +265,7 @@ fn remove(volume: &Volume, name: &str) -> Result<(), Error> {
 }
 
 /// Returns some paths that use a named policy, followed by the number of further ones.
-fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Error> {
+fn users(volume: &Volume, name: &str) -> Result<Vec<String>> {
     let (mut inos, mut more) = (Vec::new(), 0u64);
     let scan = volume.namespace.each_policy(&mut |ino, text| {
         if split_rule(text).0 == Some(name) {

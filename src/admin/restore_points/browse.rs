@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::preview::{effect_of, is_hidden, state_of};
 use super::select::State;
-use crate::admin::error::{Error, failed};
 use crate::admin::files::sorted::SortKey;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::cursor::cursor_error;
@@ -12,6 +11,7 @@ use crate::metadata::{MetadataError, Namespace, TreeNode, TreeView};
 use crate::protocol::operations::files::{FileOrder, SortBy};
 use crate::protocol::operations::past::{BrowsePast, ListMoments, PastDirectory, PastEntry};
 use crate::protocol::operations::restore_points::Moment;
+use crate::types::error::{Result, failed};
 use crate::types::input::time::rfc3339;
 use crate::types::{FileKind, Ino, Name};
 use crate::volume::lookup::split_path;
@@ -21,7 +21,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ListMoments>(), regist
 const ORDER: FileOrder = FileOrder { by: SortBy::Name, descending: false };
 
 impl Operation for ListMoments {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Moment>, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Moment>> {
         let (names, _) = split_path(&self.path)?;
         let all = State::earlier(volume)?;
         Ok(all.iter().filter(|state| state.scope(&names).is_some()).map(State::moment).collect())
@@ -78,7 +78,7 @@ fn first_entries(
 }
 
 impl Operation for BrowsePast {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PastDirectory, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PastDirectory> {
         let (names, _) = split_path(&self.path)?;
         let after =
             self.after.map(|text| SortKey::from_cursor(ORDER, &text).ok_or_else(cursor_error));

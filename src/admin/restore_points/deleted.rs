@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::browse::{describe, node_at};
 use super::preview::is_hidden;
 use super::versions::history;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{MetadataError, Namespace, RestorePoint, TreeView};
 use crate::protocol::operations::past::{DeletedPath, DeletedPaths, ListDeleted};
+use crate::types::error::{Result, failed};
 use crate::types::input::time::rfc3339_rounded_up;
 use crate::types::{FileKind, Ino, Name};
 use crate::volume::lookup::split_path;
@@ -176,7 +176,7 @@ impl Search<'_> {
 }
 
 impl Operation for ListDeleted {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths> {
         volume.vfs.restore_points.finish().map_err(failed)?;
         let current = volume.namespace.views.now().map_err(failed)?;
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {

@@ -2,14 +2,13 @@
 
 use super::select::{State, path_of};
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{Compared, Comparison, Pair, TreeNode};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
     ChangeKind, ChangedPath, CompareTrees, Differences,
 };
+use crate::types::error::{Result, failed, not_found};
 use crate::types::{FileKind, Ino};
 use crate::volume::lookup::split_path;
 
@@ -32,10 +31,7 @@ fn size(node: Option<&TreeNode>) -> Option<u64> {
 }
 
 impl Operation for CompareTrees {
-    fn run(
-        self,
-        Context { volume, client, progress, .. }: Context<'_>,
-    ) -> Result<Differences, Error> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<Differences> {
         let (top, _) = split_path(&self.path)?;
         let (from, to) = (State::select(volume, &self.from)?, State::select(volume, &self.to)?);
         let open = |state: &State| {
@@ -49,8 +45,7 @@ impl Operation for CompareTrees {
         let (old, old_top) = open(&from)?;
         let (new, new_top) = open(&to)?;
         if old_top.or(new_top).is_none() {
-            let text = format!("{} exists at neither time", path_of(&top));
-            return Err(Error::new(ErrorCode::NotFound, text));
+            return Err(not_found(format!("{} exists at neither time", path_of(&top))));
         }
         let mut found =
             Differences { from: from.moment(), to: to.moment(), ..Differences::default() };

@@ -4,15 +4,14 @@
 //! completes it. It restores immutable and append-only flags, but never removes or overrides one.
 
 use super::select::path_of;
-use crate::admin::error::{Error, failed};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::staging::StagingName;
 use crate::metadata::{
     Compared, Comparison, InodeFlags, MetadataError, Pair, Restoration, TreeCounts, TreeNode,
     TreeView,
 };
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::restore_points::RestoredPath;
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{Ino, Name, counted};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
@@ -44,7 +43,7 @@ impl Protected {
         self.first.get_or_insert(path);
     }
 
-    fn into_result(self, undo: &str) -> Result<(), Error> {
+    fn into_result(self, undo: &str) -> Result<()> {
         let Some(first) = self.first else { return Ok(()) };
         let text = format!(
             "{} not restored, beginning with {first}: {}\nhint: as root, remove the flag with \
@@ -72,12 +71,12 @@ pub(super) struct InPlace<'r, 'v> {
     pub restoration: &'r mut Restoration,
     pub report: &'r mut RestoredPath,
     /// Receives the number of files so far. An error stops the restore.
-    pub progress: &'r mut dyn FnMut(u64) -> Result<(), Error>,
+    pub progress: &'r mut dyn FnMut(u64) -> Result<()>,
 }
 
 impl InPlace<'_, '_> {
     /// Restores the inode `top` of the earlier tree at `path`, whose directory is `parent`.
-    pub fn run(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<(), Error> {
+    pub fn run(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<()> {
         let restored = self.walk(top, parent, path);
         // Links that were added later are missing from the cached attributes.
         for ino in self.restoration.links.values() {
@@ -86,7 +85,7 @@ impl InPlace<'_, '_> {
         restored
     }
 
-    fn walk(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<(), Error> {
+    fn walk(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<()> {
         let volume = self.volume;
         let current = volume.namespace.views.now().map_err(failed)?;
         let existing = current.resolve(Ino::ROOT, path).map_err(failed)?;
@@ -144,7 +143,7 @@ impl InPlace<'_, '_> {
         protected.into_result(self.report.undo.as_deref().unwrap_or_default())
     }
 
-    fn restore_flags(&self, old: &TreeNode, new: &TreeNode) -> Result<(), Error> {
+    fn restore_flags(&self, old: &TreeNode, new: &TreeNode) -> Result<()> {
         if old.flags().is_empty() || !new.flags().is_empty() {
             return Ok(());
         }
@@ -184,7 +183,7 @@ impl InPlace<'_, '_> {
         directory: &mut Directory,
         mut parents: Vec<Name>,
         protected: &mut Protected,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let (volume, what) = (self.volume, path_of(&parents));
         // A hidden name belongs to an import or upload that was in progress.
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
@@ -228,7 +227,7 @@ impl InPlace<'_, '_> {
                     if !old.flags().is_empty() {
                         volume.vfs.attributes.set_flags(ino, old.flags()).map_err(failed)?;
                     }
-                    Ok(replaced?)
+                    replaced
                 })?;
                 self.report.replaced += 1;
             }
@@ -246,7 +245,7 @@ impl InPlace<'_, '_> {
     }
 
     /// Copies `old` and everything below it to `name`, beside `entry`.
-    fn copy(&mut self, old: &TreeNode, entry: &EntryPath, name: &Name) -> Result<(), Error> {
+    fn copy(&mut self, old: &TreeNode, entry: &EntryPath, name: &Name) -> Result<()> {
         let (before, progress) = (self.report.files, &mut self.progress);
         let mut on_page = |counts: &TreeCounts| {
             progress(before + counts.files).map_err(|error| std::io::Error::other(error).into())

@@ -2,9 +2,9 @@
 
 use super::select::State;
 use super::versions::{history, never_existed};
-use crate::admin::error::{Error, failed};
 use crate::metadata::{Compared, Comparison, TreeNode};
 use crate::types::Name;
+use crate::types::error::{Result, failed};
 use crate::volume::Volume;
 
 /// A directory that changed this shortly before a state may still have been changing.
@@ -18,7 +18,7 @@ fn is_mid_deletion(
     names: &[Name],
     previous: &State,
     state: &State,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let lasted_s = state.lasted_before_burst_s(volume.clock.now());
     if lasted_s.is_some_and(|seconds| seconds > PAUSE_S) {
         return Ok(false);
@@ -48,7 +48,7 @@ fn is_mid_deletion(
 }
 
 /// Returns the newest state that has a path, or the one before its deletion began.
-pub(super) fn last_state_with(volume: &Volume, names: &[Name]) -> Result<State, Error> {
+pub(super) fn last_state_with(volume: &Volume, names: &[Name]) -> Result<State> {
     let newest_first =
         history(volume, names)?.into_iter().rev().skip_while(|(_, node)| node.is_none());
     let mut states = newest_first.map_while(|(state, node)| node.map(|_| state));

@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use super::last_state::last_state_with;
 use super::select::{State, path_of};
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{Compared, Comparison, MetadataError, Namespace, TreeNode};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::past::{AffectedPaths, Effect, PreviewRestore, RestorePreview};
+use crate::types::error::{Result, failed, not_found};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
@@ -23,7 +22,7 @@ const LISTED: usize = 10;
 const TIME_LIMIT: Duration = Duration::from_secs(25);
 
 /// Returns the state that `at` selects, or the last one before the path was deleted.
-pub(super) fn state_of(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State, Error> {
+pub(super) fn state_of(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State> {
     at.map_or_else(|| last_state_with(volume, names), |at| State::select(volume, at))
 }
 
@@ -65,14 +64,13 @@ fn count(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> S
 }
 
 impl Operation for PreviewRestore {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestorePreview, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestorePreview> {
         let start = Instant::now();
         let (top, _) = split_path(&self.path)?;
         let state = state_of(volume, &top, self.at.as_deref())?;
         let (earlier, old_top) = state.open(volume, &top)?;
         if old_top.is_none() {
-            let text = format!("{} did not exist at that time", path_of(&top));
-            return Err(Error::new(ErrorCode::NotFound, text));
+            return Err(not_found(format!("{} did not exist at that time", path_of(&top))));
         }
         let mut current = volume.namespace.views.now().map_err(failed)?;
         if current.resolve(Ino::ROOT, &top).map_err(failed)?.is_some() {

@@ -9,7 +9,6 @@ use super::last_state::last_state_with;
 use super::select::{State, path_of};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::transfer::create_atomically;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::staging::StagingName;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -17,11 +16,11 @@ use crate::metadata::{
     Compared, Comparison, EventKind, MetadataError, NewNode, PointKind, Restoration, SetAttributes,
     TreeCounts, TreeNode, TreeView,
 };
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
     LocateVersion, LocatedVersion, RestorePath, RestoredPath,
 };
+use crate::types::error::{Result, failed, not_found, usage};
 use crate::types::input::time::exact_local_time;
 use crate::types::{FileKind, Ino, Name, Suggestion, printable};
 use crate::vfs::VfsError;
@@ -44,7 +43,7 @@ fn open_source<'v>(
     volume: &'v Volume,
     names: &[Name],
     at: Option<&str>,
-) -> Result<(State, TreeView<'v>, Ino), Error> {
+) -> Result<(State, TreeView<'v>, Ino)> {
     let state = match at {
         Some(at) => State::select(volume, at)?,
         None => last_state_with(volume, names)?,
@@ -54,14 +53,13 @@ fn open_source<'v>(
     }
     let (view, top) = state.open(volume, names)?;
     let top = top.ok_or_else(|| {
-        let text = format!(
+        not_found(format!(
             "{} did not exist at {} ({})\nhint: {} shows when it did",
             path_of(names),
             exact_local_time(&state.moment().time),
             printable(&state.name),
             list_versions(volume, names)
-        );
-        Error::new(ErrorCode::NotFound, text)
+        ))
     })?;
     Ok((state, view, top))
 }
@@ -70,7 +68,7 @@ fn report_lost_files(
     view: &TreeView<'_>,
     restoration: &Restoration,
     report: &mut RestoredPath,
-) -> Result<(), Error> {
+) -> Result<()> {
     report.lost_files = restoration.lost_files;
     for ino in &restoration.first_lost {
         report.lost.extend(view.path_of(*ino).map_err(failed)?.as_ref().map(path_of));
@@ -79,7 +77,7 @@ fn report_lost_files(
 }
 
 impl Operation for LocateVersion {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<LocatedVersion, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<LocatedVersion> {
         let (names, _) = split_path(&self.path)?;
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
@@ -110,14 +108,14 @@ fn restore_parents(
     editor: &NameEditor,
     (state, view): (&State, &TreeView<'_>),
     parents: &[Name],
-) -> Result<Ino, Error> {
+) -> Result<Ino> {
     let mut at = Ino::ROOT;
     for (depth, name) in parents.iter().enumerate() {
         let names = &parents[..=depth];
         let fail = |error| vfs_failure(error, &path_of(names));
         match volume.vfs.lookup(at, name) {
             Ok((ino, inode)) if inode.kind == FileKind::Directory => at = ino,
-            Ok(_) => return Err(fail(MetadataError::NotADirectory(at).into()).into()),
+            Ok(_) => return Err(fail(MetadataError::NotADirectory(at).into())),
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
                 let old = state.scope(names).map(|(top, below)| view.resolve(top, below));
                 let old = old.transpose().map_err(failed)?.flatten();
@@ -128,11 +126,11 @@ fn restore_parents(
                 let entry = EntryPath { parents, parent: at, name: name.clone(), what };
                 let mut staging = StagingName::new(at);
                 at = staging.create(volume, editor, &entry, |hidden| {
-                    Ok(create_directory(volume, (at, hidden), &old).map_err(fail)?)
+                    create_directory(volume, (at, hidden), &old).map_err(fail)
                 })?;
                 staging.close(volume)?;
             }
-            Err(error) => return Err(fail(error).into()),
+            Err(error) => return Err(fail(error)),
         }
     }
     Ok(at)
@@ -160,7 +158,7 @@ pub(crate) fn create_directory(
 }
 
 /// Returns the name of a restore point that has the current tree.
-fn point_of_now(volume: &Volume) -> Result<String, Error> {
+fn point_of_now(volume: &Volume) -> Result<String> {
     if volume.vfs.restore_points.unchanged_state().map_err(failed)?.is_some()
         && let Some(newest) = volume.namespace.points.list().all.last()
     {
@@ -171,7 +169,7 @@ fn point_of_now(volume: &Volume) -> Result<String, Error> {
 }
 
 impl Operation for RestorePath {
-    fn run(self, context: Context<'_>) -> Result<RestoredPath, Error> {
+    fn run(self, context: Context<'_>) -> Result<RestoredPath> {
         let Context { volume, mountpoint, client, progress, .. } = context;
         let (names, _) = split_path(&self.path)?;
         if volume.vfs.is_read_only() {
@@ -191,13 +189,12 @@ impl Operation for RestorePath {
         let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
         let inode = view.inode(top).map_err(failed)?;
         if restoration.skips(&volume.namespace.points, top, &inode).map_err(failed)? {
-            let text = format!(
+            return Err(not_found(format!(
                 "the content of that version of {} is no longer stored\nhint: {} \
                  shows which versions are; older ones may be in a backup",
                 path_of(&names),
                 list_versions(volume, &names)
-            );
-            return Err(Error::new(ErrorCode::NotFound, text));
+            )));
         }
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.stop("the restore").is_err();
@@ -222,7 +219,7 @@ impl Operation for RestorePath {
                     };
                     let copied =
                         making.copy_from((&view, top), destination, &mut restoration, &mut on_page);
-                    copied.map_err(|error| vfs_failure(error, "restore").into())
+                    copied.map_err(|error| vfs_failure(error, "restore"))
                 })?;
             (report.path, report.files) = (path_of(&split_path(to)?.0), counts.files);
             (report.directories, report.bytes) = (counts.directories, counts.bytes);

@@ -1,11 +1,10 @@
 //! Resolves a time or a name to a restore point, a snapshot or the current tree.
 
-use crate::admin::error::{Error, failed};
 use crate::metadata::{
     MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
 };
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::restore_points::Moment;
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::input::time::{
     exact_local_time, local_time, parse_time, rfc3339, rfc3339_exact, rfc3339_rounded_up,
 };
@@ -53,7 +52,7 @@ impl State {
     }
 
     /// Returns every restore point and snapshot, oldest first.
-    pub fn earlier(volume: &Volume) -> Result<Vec<Self>, Error> {
+    pub fn earlier(volume: &Volume) -> Result<Vec<Self>> {
         volume.vfs.restore_points.finish().map_err(failed)?;
         let mut all: Vec<_> =
             volume.namespace.points.list().all.iter().map(Self::of_point).collect();
@@ -73,7 +72,7 @@ impl State {
 
     /// Returns the state with this name, or else the newest one at or before this time. A time
     /// selects no snapshot of a single directory.
-    pub fn select(volume: &Volume, text: &str) -> Result<Self, Error> {
+    pub fn select(volume: &Volume, text: &str) -> Result<Self> {
         let (text, mut all) = (text.trim(), Self::earlier(volume)?);
         if let Some(position) = all.iter().position(|state| state.name == text) {
             return Ok(all.swap_remove(position));
@@ -86,7 +85,7 @@ impl State {
             not_found(format!(
                 "no restore point or snapshot has that name, and {}\nhint: `cairn versions` lists \
                  the names",
-                printable(&reason)
+                printable(&reason.to_string())
             ))
         })?;
         all.retain(|state| !matches!(&state.source, Source::Snapshot(_, path) if path != "/"));
@@ -152,7 +151,7 @@ impl State {
         &self,
         volume: &'v Volume,
         names: &[Name],
-    ) -> Result<(TreeView<'v>, Option<Ino>), Error> {
+    ) -> Result<(TreeView<'v>, Option<Ino>)> {
         let name = printable(&self.name);
         let (top, below) = self.scope(names).ok_or_else(|| {
             let text = format!(

@@ -1,11 +1,10 @@
 //! `cairn versions`: the states that a path had at the restore points and snapshots.
 
 use super::select::{State, path_of};
-use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::TreeNode;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::restore_points::{ListVersions, PathVersion, Versions};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::input::time::rfc3339;
 use crate::types::{FileKind, Name};
 use crate::volume::Volume;
@@ -14,34 +13,30 @@ use crate::volume::lookup::split_path;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListVersions>()];
 
 /// Returns each earlier state that covers a path, with the path's inode in it, oldest first.
-pub(super) fn history(
-    volume: &Volume,
-    names: &[Name],
-) -> Result<Vec<(State, Option<TreeNode>)>, Error> {
+pub(super) fn history(volume: &Volume, names: &[Name]) -> Result<Vec<(State, Option<TreeNode>)>> {
     let mut found = Vec::new();
     for state in State::earlier(volume)? {
-        match node_in(volume, &state, names).map_err(Failure::from) {
+        match node_in(volume, &state, names) {
             Ok(node) => found.push((state, node)),
             Err(failure) if failure.code == ErrorCode::NotFound => {}
-            Err(failure) => return Err(failure.into()),
+            Err(failure) => return Err(failure),
         }
     }
     Ok(found)
 }
 
-fn node_in(volume: &Volume, state: &State, names: &[Name]) -> Result<Option<TreeNode>, Error> {
+fn node_in(volume: &Volume, state: &State, names: &[Name]) -> Result<Option<TreeNode>> {
     let (view, ino) = state.open(volume, names)?;
     ino.map(|ino| TreeNode::load(&view, ino)).transpose().map_err(failed)
 }
 
 /// Returns the error for a path that no restore point has.
 pub(super) fn never_existed(names: &[Name]) -> Error {
-    let text = format!(
+    not_found(format!(
         "{} does not exist, and is in no restore point or snapshot\nhint: a file that lived only \
          briefly may be in `cairn trash ls`",
         path_of(names)
-    );
-    Error::new(ErrorCode::NotFound, text)
+    ))
 }
 
 fn is_same_version(one: Option<&TreeNode>, other: Option<&TreeNode>) -> bool {
@@ -53,7 +48,7 @@ fn is_same_version(one: Option<&TreeNode>, other: Option<&TreeNode>) -> bool {
     }
 }
 
-fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<PathVersion, Error> {
+fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<PathVersion> {
     let inode = node.map(|node| &node.inode);
     let root = inode.and_then(|inode| inode.content);
     let is_stored = root.map_or(Ok(true), |root| volume.namespace.points.is_stored(&root));
@@ -68,7 +63,7 @@ fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<P
 }
 
 impl Operation for ListVersions {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Versions, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Versions> {
         let (names, _) = split_path(&self.path)?;
         let (mut states, now) = (history(volume, &names)?, State::current(volume));
         let current = node_in(volume, &now, &names)?;

@@ -4,19 +4,18 @@ use super::run::{Permit, status};
 use crate::admin::backup::locks::test_lock;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, settings};
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::config::{Config, MAX_SCHEDULES, Settings};
 use crate::metadata::EventKind;
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
     Schedules, SetSchedule,
 };
 use crate::types::FileKind;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::volume::lookup::resolve;
 use crate::volume::record_event;
 
@@ -28,7 +27,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 ];
 
 impl Operation for ListSchedules {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Schedules, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Schedules> {
         let Settings { schedules, backup, .. } = settings(volume)?;
         let schedules = schedules.iter().map(|spec| status(volume, spec));
         Ok(Schedules { schedules: schedules.collect::<Result<_, _>>()?, folders: backup.folders })
@@ -37,7 +36,7 @@ impl Operation for ListSchedules {
 
 /// Keeps an HTTP client from naming any path or URL that `cairn.toml` does not already allow. The
 /// target of another schedule is allowed, and supplies the keys.
-fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<(), Error> {
+fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     let Some(target) = spec.target.clone() else { return Ok(()) };
     if spec.location().is_err()
         || !settings.schedules.iter().any(|one| one.location() == spec.location())
@@ -72,7 +71,7 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<(), Error> {
 }
 
 impl Operation for SetSchedule {
-    fn run(self, context: Context<'_>) -> Result<ScheduleStatus, Error> {
+    fn run(self, context: Context<'_>) -> Result<ScheduleStatus> {
         let (job, mut spec) = (Job::of(context), self.schedule);
         let (volume, settings) = (job.volume, settings(job.volume)?);
         if job.client == 0 {
@@ -99,7 +98,7 @@ impl Operation for SetSchedule {
         }
         if spec.task == ScheduleTask::Backup {
             let found = resolve(volume, spec.source_path().as_bytes());
-            let (ino, path) = found.map_err(|error| Error::from(error).after("path"))?;
+            let (ino, path) = found.map_err(|error| error.after("path"))?;
             if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
                 return Err(usage(format!("path: {path} is not a directory")));
             }
@@ -128,7 +127,7 @@ impl Operation for SetSchedule {
 }
 
 impl Operation for RemoveSchedule {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedSchedule, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedSchedule> {
         let mut settings = settings(volume)?;
         let name = find_schedule(&settings, &self.name)?.name.clone();
         Config::set_schedule(&volume.dir, &name, None).map_err(failed)?;
@@ -143,16 +142,15 @@ impl Operation for RemoveSchedule {
 }
 
 impl Operation for RunSchedule {
-    fn run(self, context: Context<'_>) -> Result<ScheduleRun, Error> {
+    fn run(self, context: Context<'_>) -> Result<ScheduleRun> {
         let Context { volume, mountpoint, client, progress, .. } = context;
         let settings = settings(volume)?;
         let permit =
             Permit::acquire(volume, find_schedule(&settings, &self.name)?).map_err(|name| {
-                let text = format!(
+                busy(format!(
                     "schedule `{name}` is running\nhint: `cairn schedule ls` shows its progress"
-                );
-                Error::new(ErrorCode::Busy, text)
+                ))
             })?;
-        Ok(permit.run(mountpoint, client, progress)?)
+        permit.run(mountpoint, client, progress)
     }
 }

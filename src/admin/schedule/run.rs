@@ -7,12 +7,11 @@ use std::time::{Duration, Instant};
 use super::tasks::{Done, perform};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::target::Job;
-use crate::admin::error::{Error, usage};
 use crate::archive::backup::schedule::ScheduleSpec;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
 use crate::replication::AlarmKind;
+use crate::types::error::{ErrorCode, Result, usage};
 use crate::types::input::time::{local_time, rfc3339};
 use crate::volume::Volume;
 use crate::volume::schedule_log::{ALARM_PREFIX, ActiveRun, ScheduleRecord};
@@ -51,7 +50,7 @@ impl Permit {
         mountpoint: Option<&Path>,
         client: i32,
         progress: Progress<'_>,
-    ) -> Result<ScheduleRun, Failure> {
+    ) -> Result<ScheduleRun> {
         let (volume, spec, log) = (&self.volume, &self.spec, &self.volume.schedule_log);
         let (started, stopwatch) = (volume.clock.now(), Instant::now());
         let mut done = log.read(spec, started, |record| Done {
@@ -67,7 +66,7 @@ impl Permit {
             progress(report);
         };
         let mut job = Job { volume, mountpoint, client, progress: &mut publish };
-        let performed = perform(&mut job, spec, &mut done).map_err(Failure::from);
+        let performed = perform(&mut job, spec, &mut done);
         let is_interrupted =
             || matches!(Interruption::of_client(volume, client).cause(), Ok(Some(_)));
         let result = match &performed {
@@ -85,7 +84,7 @@ impl Permit {
             written_bytes: done.written_bytes,
             detail: match &performed {
                 Ok(()) => done.detail,
-                Err(failure) => failure.message.replace("\nhint: ", "; "),
+                Err(failure) => failure.one_line(),
             },
         };
         log.update(spec, started, |record| {
@@ -114,7 +113,7 @@ fn problem(
     volume: &Volume,
     spec: &ScheduleSpec,
     record: &ScheduleRecord,
-) -> Result<Option<Problem>, Error> {
+) -> Result<Option<Problem>> {
     let (task, timing) = (spec.task.as_str(), spec.timing().map_err(usage)?);
     if let Some(run) = record.failure() {
         let is_damage = run.result == RunResult::Damaged;
@@ -131,7 +130,7 @@ fn problem(
 
 /// Raises or clears the alarms of a schedule. They use the released kinds, so that hooks which are
 /// already configured receive them.
-pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<(), Error> {
+pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
     let found =
         volume.schedule_log.read(spec, volume.clock.now(), |one| problem(volume, spec, one))?;
     let subject = format!("{ALARM_PREFIX}{}", spec.name);
@@ -145,7 +144,7 @@ pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<(), 
     Ok(())
 }
 
-pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleStatus, Error> {
+pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleStatus> {
     let (log, now) = (&volume.schedule_log, volume.clock.now());
     let record = log.read(spec, now, Clone::clone);
     Ok(ScheduleStatus {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use super::run::{Permit, update_alarms};
 use crate::admin::backup::interruption::Interruption;
-use crate::admin::error::{Error, failed, usage};
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::{Config, Settings};
 use crate::runtime::{Next, Schedule, Worker};
+use crate::types::error::{Result, failed, usage};
 use crate::volume::Volume;
 use crate::volume::schedule_log::ALARM_PREFIX;
 
@@ -63,7 +63,7 @@ impl Scheduler {
         }
     }
 
-    fn start_due(&self, volume: &Arc<Volume>) -> Result<(), Error> {
+    fn start_due(&self, volume: &Arc<Volume>) -> Result<()> {
         for spec in &self.specs {
             update_alarms(volume, spec)?;
             let (now, timing) = (volume.clock.now(), spec.timing().map_err(usage)?);

@@ -7,7 +7,6 @@ use jiff::tz::TimeZone;
 use crate::admin::backup::create::create_backup;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, credentials_of, settings};
-use crate::admin::error::{Error, failed, usage};
 use crate::archive::backup::create::Options;
 use crate::archive::backup::manifest::Problems;
 use crate::archive::backup::patterns::Patterns;
@@ -17,8 +16,8 @@ use crate::archive::backup::retention::Retention;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::archive::backup::{Compression, Location, check, restore};
 use crate::metadata::{EventKind, PointKind, RestorePoint};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{counted, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -37,11 +36,7 @@ pub(super) struct Done {
     pub has_target: bool,
 }
 
-pub(super) fn perform(
-    job: &mut Job<'_>,
-    spec: &ScheduleSpec,
-    done: &mut Done,
-) -> Result<(), Error> {
+pub(super) fn perform(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     match spec.task {
         ScheduleTask::Snapshot => snapshot(job.volume, spec, done),
         ScheduleTask::Backup => backup(job, spec, done),
@@ -50,7 +45,7 @@ pub(super) fn perform(
     }
 }
 
-fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let own = || -> Vec<RestorePoint> {
         let points = volume.namespace.points.list();
         let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
@@ -87,24 +82,21 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
 }
 
 /// Fails with `code` if there are problems, and names the first.
-fn refuse(problems: &Problems, code: ErrorCode, what: [&str; 2], rest: &str) -> Result<(), Error> {
+fn refuse(problems: &Problems, code: ErrorCode, what: [&str; 2], rest: &str) -> Result<()> {
     let Some(first) = problems.first.first() else { return Ok(()) };
     let (count, reason) = (counted(problems.count, what[0], what[1]), printable(&first.reason));
     Err(Error::new(code, format!("{count} {rest}, such as {} ({reason})", first.path)))
 }
 
-fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let (target, path) = (spec.location().map_err(usage)?, spec.source_path());
     job.refuse_own_directory(&target)?;
     // An empty mountpoint must not silently become a new target on the wrong disk.
     if done.has_target && !Repository::exists(&target)? {
-        return Err(Error::new(
-            ErrorCode::NotFound,
-            format!(
-                "{target} no longer holds backups\nhint: mount its disk; to start a new target \
+        return Err(not_found(format!(
+            "{target} no longer holds backups\nhint: mount its disk; to start a new target \
                  there, run `cairn backup create` once"
-            ),
-        ));
+        )));
     }
     spec.check_encryption().map_err(usage)?;
     let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
@@ -132,11 +124,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
 }
 
 /// Applies a schedule's rules to its own backups. Returns whether any had expired.
-fn prune_own(
-    job: &mut Job<'_>,
-    spec: &ScheduleSpec,
-    request: &CreateBackup,
-) -> Result<bool, Error> {
+fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> Result<bool> {
     let rules = spec.retention().map_err(usage)?;
     if rules == Retention::default() {
         return Ok(false);
@@ -171,11 +159,11 @@ fn may_be_same(one: &Location, other: &Location) -> bool {
     canonical(one) == canonical(other)
 }
 
-fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository, Error> {
+fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
     job.open(&spec.location().map_err(usage)?, &credentials_of(spec)?)
 }
 
-fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let (target, fraction) = (open(job, spec)?, spec.fraction().map_err(usage)?);
     let verified =
         job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
@@ -191,14 +179,13 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
     refuse(&verified.damaged_parts, ErrorCode::Damaged, ["part is", "parts are"], "damaged")
 }
 
-fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let target = open(job, spec)?;
     let (volume, path) = (job.volume.identity.id.to_string(), spec.source_path());
     let mut manifests = target.newest_of_each()?;
     manifests.retain(|one| one.volume == volume && (spec.path.is_none() || one.path == path));
     if manifests.is_empty() {
-        let text = format!("the target has no backup of this volume's {path}");
-        return Err(Error::new(ErrorCode::NotFound, text));
+        return Err(not_found(format!("the target has no backup of this volume's {path}")));
     }
     let scratch = spec.scratch.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
     job.refuse_in_mount(&scratch)?;

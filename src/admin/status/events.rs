@@ -4,13 +4,12 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use super::file_events;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, EventLog, EventQuery, NumberedEvent, PathFinder};
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::status::events::{
     Event, EventsPage, EventsResponse, HookTests, ListEvents, TestHooks,
 };
+use crate::types::error::{Result, failed, not_found, usage};
 use crate::types::{Cid, printable};
 use crate::volume::Volume;
 use crate::volume::file_names::name_in_events;
@@ -24,7 +23,7 @@ pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const PAGE: usize = 256;
 
 impl Operation for ListEvents {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<EventsResponse, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<EventsResponse> {
         volume.events.flush();
         let contents = resolve_filter(volume, &self.query)?;
         read_page(&volume.log, &volume.paths, &self.query, &contents).map(EventsResponse::Page)
@@ -32,14 +31,14 @@ impl Operation for ListEvents {
 }
 
 impl Operation for TestHooks {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<HookTests, Error> {
-        hooks::test(volume).map_err(|error| usage(error.to_string()))
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<HookTests> {
+        hooks::test(volume).map_err(usage)
     }
 }
 
 /// Checks the filter against the volume. If its subject is a path, returns the CIDs of the files
 /// there.
-pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<HashSet<Cid>, Error> {
+pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<HashSet<Cid>> {
     if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
         return Err(usage("the time range ends before it begins"));
     }
@@ -53,7 +52,7 @@ pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<Hash
 }
 
 /// Fails unless `id` is a backend of the volume, or the log remembers it as one.
-fn check_backend(volume: &Volume, id: &str) -> Result<(), Error> {
+fn check_backend(volume: &Volume, id: &str) -> Result<()> {
     let current = volume.registry.specs().into_iter().map(|spec| spec.id.to_string());
     let ids: Vec<String> = std::iter::once("local".to_owned()).chain(current).collect();
     if ids.iter().any(|known| known == id) {
@@ -68,9 +67,11 @@ fn check_backend(volume: &Volume, id: &str) -> Result<(), Error> {
     {
         return Ok(());
     }
-    let text =
-        format!("there is no backend `{}`; this volume has: {}", printable(id), ids.join(", "));
-    Err(Error::new(ErrorCode::NotFound, text))
+    Err(not_found(format!(
+        "there is no backend `{}`; this volume has: {}",
+        printable(id),
+        ids.join(", ")
+    )))
 }
 
 /// Returns the page of events that matches `query`, with the paths of the files that they concern.
@@ -80,7 +81,7 @@ pub(crate) fn read_page(
     paths: &PathFinder,
     query: &EventQuery,
     contents: &HashSet<Cid>,
-) -> Result<EventsPage, Error> {
+) -> Result<EventsPage> {
     let page = if contents.is_empty() {
         log.query(query)
     } else {

@@ -1,9 +1,9 @@
 //! `cairn history`: queries the recorded metrics.
 
-use crate::admin::error::{Error, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{HistoryQuery, Metric};
 use crate::protocol::operations::status::history::{GetHistory, History, Series};
+use crate::types::error::{Result, usage};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetHistory>()];
 
@@ -11,7 +11,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<GetHistory>()];
 const DEFAULT_RANGE_S: i64 = 86_400;
 
 impl Operation for GetHistory {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<History, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<History> {
         // `validate` has rejected unknown names.
         let metrics: Vec<Metric> =
             self.metrics.iter().filter_map(|name| Metric::from_name(name)).collect();

@@ -11,7 +11,6 @@ use super::summary::{Diagnosis, Verdict};
 use crate::admin::backend::migration;
 use crate::admin::backup::locks::LockedTargets;
 use crate::admin::backup::log::BackupLog;
-use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
@@ -26,6 +25,7 @@ use crate::protocol::operations::status::volume::{
 };
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, BackendState, BackendStatus};
+use crate::types::error::Result;
 use crate::types::{BackendId, name_volume};
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
@@ -37,13 +37,13 @@ use crate::volume::{Volume, file_names};
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register::<ListBackends>()];
 
 impl Operation for GetStatus {
-    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<VolumeStatus, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<VolumeStatus> {
         Ok(build_report(volume, mountpoint))
     }
 }
 
 impl Operation for ListBackends {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Location>, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Location>> {
         Ok(build_report(volume, None).backends)
     }
 }
@@ -120,7 +120,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
                 summary = as_sentence(&transition.problem(&folder));
                 next_step = Some(as_sentence(&transition.remedy(&volume.dir, &folder)));
             }
-            Err(failure) => safety.warnings.push(failure.message),
+            Err(failure) => safety.warnings.push(failure.to_string()),
         }
     }
     let mut alarms = volume.events.alarms();

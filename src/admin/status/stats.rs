@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::status::history::{GetStats, MetricsText};
 use crate::replication::BackendState;
 use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
+use crate::types::error::Result;
 use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStats>()];
 
 impl Operation for GetStats {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<MetricsText, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<MetricsText> {
         Ok(MetricsText { text: stats(volume) })
     }
 }

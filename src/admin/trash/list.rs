@@ -1,10 +1,10 @@
 //! `cairn trash ls`.
 
 use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{ContentRecord, DIRECTORY_PROFILE};
 use crate::protocol::operations::gc::{ListTrash, TrashEntry, TrashPage};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{Cid, input};
 use crate::volume::Volume;
 
@@ -28,7 +28,7 @@ impl Batch {
         mut after: Option<Cid>,
         limit: usize,
         max_rows: usize,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let (mut contents, mut scanned) = (Vec::new(), 0);
         let more = loop {
             let page = volume.namespace.contents_page(after.as_ref(), 1000).map_err(failed)?;
@@ -70,7 +70,7 @@ fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> Tra
 }
 
 impl Operation for ListTrash {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<TrashPage, Error> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<TrashPage> {
         let after = self.after.as_deref().map(parse_cid).transpose()?;
         let Batch { contents, deleted, next } =
             Batch::read(volume, after, self.limit, MAX_SCANNED_ROWS)?;
@@ -79,6 +79,6 @@ impl Operation for ListTrash {
     }
 }
 
-pub(super) fn parse_cid(text: &str) -> Result<Cid, Error> {
+pub(super) fn parse_cid(text: &str) -> Result<Cid> {
     Ok(input::cid::parse_cid(text).map_err(usage)?.narrow())
 }

@@ -6,7 +6,6 @@ use super::deleted::{deleted_along, deleted_since};
 use super::list::{Batch, parse_cid};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::transfer::create_atomically;
-use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::staging::StagingName;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -17,11 +16,11 @@ use crate::metadata::{
     ContentRecord, InodeRecord, MetadataError, NewNode, Restoration, SetAttributes, TreeNode,
     TreeView,
 };
-use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::gc::{
     RestoreTrash, RestoreTrashPath, RestoredFile, RestoredFiles,
 };
+use crate::types::error::{Result, damaged, failed, not_found, usage};
 use crate::types::{Cid, FileKind, Ino, Name, printable_path};
 use crate::vfs::{GraftContent, VfsError};
 use crate::volume::Volume;
@@ -78,7 +77,7 @@ fn create_empty(
     Ok(ino)
 }
 
-fn check_count(files: usize) -> Result<(), Error> {
+fn check_count(files: usize) -> Result<()> {
     if files <= MAX_FILES {
         return Ok(());
     }
@@ -89,25 +88,23 @@ fn check_count(files: usize) -> Result<(), Error> {
 }
 
 /// Returns the record of content that can be restored.
-fn stored(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>, Error> {
+fn stored(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>> {
     let record = volume.namespace.content(root).map_err(failed)?;
     Ok(record.filter(|record| record.good_copies().next().is_some()))
 }
 
-fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord, Error> {
+fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord> {
     stored(volume, root)?.ok_or_else(|| {
-        let text = format!(
+        not_found(format!(
             "{root} is unknown or was already collected; `cairn trash ls` lists what can be restored"
-        );
-        Error::new(ErrorCode::NotFound, text)
+        ))
     })
 }
 
 /// Downloads content. The caller must hold the local store.
-fn fetch(volume: &Volume, root: Cid, path: &str) -> Result<(), Error> {
+fn fetch(volume: &Volume, root: Cid, path: &str) -> Result<()> {
     volume.replicator.fetch_all(&[root]).map(drop).map_err(|error| {
-        let text = format!("{path}: {root} is no longer complete: {error}");
-        Error::new(ErrorCode::Damaged, text).caused_by(error)
+        damaged(format!("{path}: {root} is no longer complete: {error}")).caused_by(error)
     })
 }
 
@@ -119,7 +116,7 @@ fn create_file(
     (parent, name): (Ino, &Name),
     old: Option<&InodeRecord>,
     path: &str,
-) -> Result<(), Error> {
+) -> Result<()> {
     let is_own_profile = record.profile == volume.identity.profile;
     let content = GraftContent {
         link: Link { cid: root, size: record.size, tsize: record.tsize },
@@ -139,11 +136,11 @@ fn create_file(
         }
         making.fill(ino, &content, &attributes)
     });
-    created.map_err(|error| vfs_failure(error, path).into())
+    created.map_err(|error| vfs_failure(error, path))
 }
 
 impl Operation for RestoreTrash {
-    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RestoredFile, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RestoredFile> {
         let root = stored_cid_version(volume, parse_cid(&self.cid)?)?;
         let record = restorable(volume, &root)?;
         let (mut parents, path) = split_path(&self.path)?;
@@ -171,7 +168,7 @@ fn changed(inode: &InodeRecord) -> impl Ord {
 }
 
 /// Returns the newest trashed file of each path at or below `top`, by its path below `top`.
-fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, InodeRecord>, Error> {
+fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, InodeRecord>> {
     let mut found = BTreeMap::<_, InodeRecord>::new();
     let mut after = None;
     loop {
@@ -251,7 +248,7 @@ impl<'v> PathRestore<'v> {
     }
 
     /// Returns the entry for the last of `names`, and makes `staging` that of its directory.
-    fn enter(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath, Error> {
+    fn enter(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath> {
         if self.staging.directory != parent {
             std::mem::replace(&mut self.staging, StagingName::new(parent)).close(self.volume)?;
         }
@@ -263,11 +260,7 @@ impl<'v> PathRestore<'v> {
 
     /// Returns the directory at `names`, creating it if necessary: as it was, or else as a private
     /// one of `owner`. Returns `None` if a name is in use by something else.
-    fn ensure_directory(
-        &mut self,
-        names: &[Name],
-        owner: &InodeRecord,
-    ) -> Result<Option<Ino>, Error> {
+    fn ensure_directory(&mut self, names: &[Name], owner: &InodeRecord) -> Result<Option<Ino>> {
         let volume = self.volume;
         let mut at = Ino::ROOT;
         for (depth, name) in names.iter().enumerate() {
@@ -294,7 +287,7 @@ impl<'v> PathRestore<'v> {
                     let making = volume.vfs.begin_making(at, hidden);
                     making.graft(at, hidden, &node, &SetAttributes::default(), &[], None)
                 };
-                Ok(created.map_err(|error| vfs_failure(error, &entry.what))?)
+                created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
             self.directories.extend(saved.map(|old| (at, old)));
             self.report.directories += 1;
@@ -302,7 +295,7 @@ impl<'v> PathRestore<'v> {
         Ok(Some(at))
     }
 
-    fn restore(&mut self, below: &[Name], old: &InodeRecord) -> Result<(), Error> {
+    fn restore(&mut self, below: &[Name], old: &InodeRecord) -> Result<()> {
         let volume = self.volume;
         let names = [self.destination.as_slice(), below].concat();
         if old.kind == FileKind::Directory {
@@ -318,7 +311,7 @@ impl<'v> PathRestore<'v> {
         let Some(root) = old.content.filter(|_| old.size > 0) else {
             self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = create_empty(volume, parent, hidden, old);
-                Ok(created.map_err(|error| vfs_failure(error, &entry.what))?)
+                created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
             self.report.files += 1;
             return Ok(());
@@ -346,14 +339,14 @@ impl<'v> PathRestore<'v> {
                     Ok(())
                 })
             });
-            Ok(copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))?)
+            copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))
         })?;
         self.report.files += 1;
         self.report.bytes += record.size;
         Ok(())
     }
 
-    fn finish(self) -> Result<RestoredFiles, Error> {
+    fn finish(self) -> Result<RestoredFiles> {
         for (ino, old) in &self.directories {
             self.volume.vfs.attributes.restore_attributes(*ino, old).map_err(failed)?;
             self.volume.vfs.attributes.set_flags(*ino, old.flags()).map_err(failed)?;
@@ -366,7 +359,7 @@ impl Operation for RestoreTrashPath {
     fn run(
         self,
         Context { volume, mountpoint, client, progress, .. }: Context<'_>,
-    ) -> Result<RestoredFiles, Error> {
+    ) -> Result<RestoredFiles> {
         let (top, source) = split_path(&self.path)?;
         let (destination, path) = split_path(self.to.as_ref().unwrap_or(&self.path))?;
         let _hold = volume.store.hold();
@@ -393,11 +386,10 @@ impl Operation for RestoreTrashPath {
             }
         }
         if files.is_empty() {
-            let text = format!(
+            return Err(not_found(format!(
                 "the trash has no file whose last known path is at or below {source}\nhint: `cairn \
                  trash ls` lists the trash, and `cairn versions` the restore points"
-            );
-            return Err(Error::new(ErrorCode::NotFound, text));
+            )));
         }
         let mut restore = PathRestore {
             volume,

@@ -10,8 +10,8 @@ use super::caller::{Caller, TOKEN_PREFIX};
 use super::sessions::SessionTable;
 use crate::node::auth::credentials::token_digest;
 use crate::protocol::auth::Role;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Clock;
+use crate::types::error::{Failure, Result, failed};
 use crate::types::{Secret, Timestamp, hex};
 use crate::volume::settings::tokens::{Token, TokenFile};
 
@@ -36,11 +36,10 @@ pub struct Auth {
 }
 
 /// Generates a secret. The `kind` prefix makes it recognizable to people and secret scanners.
-fn secret(kind: &str) -> Result<Secret, Failure> {
+fn secret(kind: &str) -> Result<Secret> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).map_err(|error| {
-        Failure::new(ErrorCode::Failed, format!("cannot get random bytes: {error}"))
-    })?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| failed(format!("cannot get random bytes: {error}")))?;
     Ok(Secret::new(format!("cairn_{kind}_{}", hex(&bytes))))
 }
 
@@ -75,7 +74,7 @@ impl Auth {
         lifetime: Option<Duration>,
         user: Option<String>,
     ) -> Result<(Token, Secret), Failure> {
-        self.create_until(name, role, lifetime.map(|lifetime| self.until(lifetime)), user)
+        Ok(self.create_until(name, role, lifetime.map(|lifetime| self.until(lifetime)), user)?)
     }
 
     /// Like [`Auth::create`], with an expiry time instead of a lifetime.
@@ -85,7 +84,7 @@ impl Auth {
         role: Role,
         expires: Option<Timestamp>,
         user: Option<String>,
-    ) -> Result<(Token, Secret), Failure> {
+    ) -> Result<(Token, Secret)> {
         let secret = secret("token")?;
         let token = Token {
             name: name.to_owned(),
@@ -104,7 +103,7 @@ impl Auth {
     /// # Errors
     /// Fails if the token file cannot be read.
     pub fn tokens(&self) -> Result<Vec<Token>, Failure> {
-        self.tokens.all()
+        Ok(self.tokens.all()?)
     }
 
     /// Revokes a token and the sessions that were started with it.
@@ -113,10 +112,10 @@ impl Auth {
     /// Returns `NotFound` for an unknown name. Also fails if the token file cannot be read or
     /// written.
     pub fn revoke(&self, name: &str) -> Result<(), Failure> {
-        self.tokens.remove(name)
+        Ok(self.tokens.remove(name)?)
     }
 
-    fn caller_for_digest(&self, sha256: &str) -> Result<Option<Caller>, Failure> {
+    fn caller_for_digest(&self, sha256: &str) -> Result<Option<Caller>> {
         let now = self.clock.now();
         let found = self.tokens.find(sha256)?.filter(|token| token.holds(now));
         Ok(found.map(|token| {
@@ -130,7 +129,7 @@ impl Auth {
     /// # Errors
     /// Fails if the token file cannot be read.
     pub fn of_token(&self, token: &str) -> Result<Option<Caller>, Failure> {
-        self.caller_for_digest(&token_digest(token))
+        Ok(self.caller_for_digest(&token_digest(token))?)
     }
 
     /// Issues a single-use sign-in code for the volume's owner, valid for [`SIGN_IN`].
@@ -146,7 +145,7 @@ impl Auth {
         Ok(secret)
     }
 
-    pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret, Failure> {
+    pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
         let secret = secret("session")?;
         let (now, until) = (self.clock.now(), self.until(SESSION));
         self.sessions.lock().add(token_digest(secret.expose()), caller, token, (now, until));
@@ -161,10 +160,10 @@ impl Auth {
         let sha256 = token_digest(given);
         let offered = self.sign_ins.lock().take(&sha256, self.clock.now());
         if let Some(caller) = offered {
-            return self.begin(caller, None).map(Some);
+            return Ok(self.begin(caller, None).map(Some)?);
         }
         match self.caller_for_digest(&sha256)? {
-            Some(caller) => self.begin(caller, Some(sha256)).map(Some),
+            Some(caller) => Ok(self.begin(caller, Some(sha256)).map(Some)?),
             None => Ok(None),
         }
     }
@@ -176,7 +175,7 @@ impl Auth {
     pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
         let found = self.sessions.lock().find(&token_digest(session), self.clock.now());
         match found {
-            Some((_, Some(token))) => self.caller_for_digest(&token),
+            Some((_, Some(token))) => Ok(self.caller_for_digest(&token)?),
             Some((caller, None)) => Ok(Some(caller)),
             None => Ok(None),
         }
@@ -193,6 +192,7 @@ impl Auth {
 mod tests {
     use super::*;
     use crate::runtime::ManualClock;
+    use crate::types::error::ErrorCode;
 
     fn auth() -> (tempfile::TempDir, Arc<ManualClock>, Auth) {
         let dir = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use super::components::{capital, sentence, words};
 use super::view::frame;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::failure::Failure;
+use crate::types::error::Error;
 
 /// A rendered page or an error page.
 pub(super) type Page = Result<Markup, ErrorPage>;
@@ -29,8 +29,8 @@ impl From<Problem> for ErrorPage {
     }
 }
 
-impl From<Failure> for ErrorPage {
-    fn from(failure: Failure) -> Self {
+impl From<Error> for ErrorPage {
+    fn from(failure: Error) -> Self {
         Self(failure.into())
     }
 }

@@ -10,6 +10,7 @@ use super::fields::Fields;
 use super::input::Input;
 use crate::protocol::operations::settings::{SetSettings, VolumeSettings};
 use crate::types::ByteSize;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::{format_duration, parse_seconds};
 use crate::types::input::number::parse_count;
 use crate::types::input::size::parse_rate;
@@ -169,18 +170,15 @@ impl Kind {
     }
 
     /// Converts typed text to the value for `cairn.toml`.
-    fn parse(self, text: &str) -> Result<String, String> {
+    fn parse(self, text: &str) -> Result<String> {
         match self {
             Self::Text(_) | Self::Mode(_) => Ok(text.to_owned()),
-            _ if text.is_empty() => Err("enter a value".to_owned()),
+            _ if text.is_empty() => Err(usage("enter a value")),
             Self::Time(_) => match parse_seconds(text)? {
                 duration if duration.subsec_nanos() == 0 => Ok(duration.as_secs().to_string()),
-                _ => Err(format!("`{text}` is not a whole number of seconds")),
+                _ => Err(usage(format!("`{text}` is not a whole number of seconds"))),
             },
-            Self::Size(_) => text
-                .parse::<ByteSize>()
-                .map(|size| size.0.to_string())
-                .map_err(|error| error.to_string()),
+            Self::Size(_) => text.parse::<ByteSize>().map(|size| size.0.to_string()).map_err(usage),
             Self::Rate(_) => parse_rate(text).map(|rate| rate.to_string()),
             Self::Count(_) => parse_count(text).map(|count| count.to_string()),
         }

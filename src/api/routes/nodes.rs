@@ -16,7 +16,6 @@ use crate::api::error::Problem;
 use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::backend::membership::TestBackend;
 use crate::protocol::operations::status::cluster::{
     ClusterNode, ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
@@ -24,6 +23,7 @@ use crate::protocol::operations::status::cluster::{
 use crate::protocol::operations::status::report::{Backend, ListBackends, VolumeState};
 use crate::protocol::request::{decode, encode};
 use crate::replication::BackendState;
+use crate::types::error::Result;
 
 /// Backend kind of a Cairn storage node.
 const KIND: &str = "cairn";
@@ -67,7 +67,7 @@ pub(super) struct ListedNode {
     epoch: Option<u64>,
 }
 
-fn listed(node: ClusterNode) -> Result<ListedNode, Failure> {
+fn listed(node: ClusterNode) -> Result<ListedNode> {
     let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem } = node;
     let backend = decode(json!({
         "id": id,
@@ -91,7 +91,7 @@ pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<List
         Ok(ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None })
     });
     let members = provider.call(GetCluster {}).await?.into_iter().flat_map(|cluster| cluster.nodes);
-    Ok(Json(storage.chain(members.map(listed)).collect::<Result<_, Failure>>()?))
+    Ok(Json(storage.chain(members.map(listed)).collect::<Result<_>>()?))
 }
 
 /// Show the cluster's leader, epoch and nodes. Null if the volume is not mounted in a cluster.

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::api::auth::Access;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Expected, Handler, Written};
 use crate::runtime::{Room, replace_file};
+use crate::types::error::{Error, ErrorCode, Result, usage};
 
 /// Current format version of `about.json`.
 const FORMAT: u32 = 1;
@@ -69,13 +69,13 @@ pub(crate) struct UploadStore {
     busy: Mutex<HashSet<String>>,
 }
 
-fn not_found(id: &str) -> Failure {
+fn not_found(id: &str) -> Error {
     let text = format!("upload {id} not found: it may have finished, expired or been deleted");
-    Failure::new(ErrorCode::NotFound, text)
+    Error::new(ErrorCode::NotFound, text)
 }
 
-fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Failed, error.to_string())
+fn failed(error: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::Failed, error.to_string())
 }
 
 fn write_new(path: &Path, data: &[u8]) -> io::Result<()> {
@@ -124,19 +124,19 @@ impl UploadStore {
 
     /// Returns an upload's directory and canonical ID. Parsing the ID as a UUID unifies its
     /// different spellings and prevents path traversal.
-    fn folder(&self, id: &str) -> Result<(PathBuf, String), Failure> {
+    fn folder(&self, id: &str) -> Result<(PathBuf, String)> {
         let id = uuid::Uuid::parse_str(id).map_err(|_| not_found(id))?.to_string();
         let folder = self.dir.join(&id);
         if folder.is_dir() { Ok((folder, id)) } else { Err(not_found(&id)) }
     }
 
     /// Locks an upload against other connections.
-    fn lock(&self, id: String) -> Result<UploadLock<'_>, Failure> {
+    fn lock(&self, id: String) -> Result<UploadLock<'_>> {
         if self.busy.lock().insert(id.clone()) {
             return Ok(UploadLock { busy: &self.busy, id });
         }
         let text = "the upload is in use by another connection; retry shortly";
-        Err(Failure::new(ErrorCode::Busy, text))
+        Err(Error::new(ErrorCode::Busy, text))
     }
 
     /// Removes expired uploads and returns the number of unfinished ones.
@@ -172,8 +172,8 @@ impl UploadStore {
     ///
     /// # Errors
     /// Returns `Busy` if there are too many uploads or too little free space.
-    pub fn begin(&self, about: &UploadInfo) -> Result<String, Failure> {
-        let busy = |text: String| Err(Failure::new(ErrorCode::Busy, text));
+    pub fn begin(&self, about: &UploadInfo) -> Result<String> {
+        let busy = |text: String| Err(Error::new(ErrorCode::Busy, text));
         if self.remove_expired().map_err(failed)? >= MAX_UPLOADS {
             return busy(format!("{MAX_UPLOADS} uploads are in progress; finish or delete one"));
         }
@@ -203,7 +203,7 @@ impl UploadStore {
     ///
     /// # Errors
     /// Returns `NotFound` for an unknown ID.
-    pub fn offset(&self, id: &str) -> Result<UploadProgress, Failure> {
+    pub fn offset(&self, id: &str) -> Result<UploadProgress> {
         let (folder, _) = self.folder(id)?;
         let (received, since) = synced(&folder).map_err(failed)?;
         let length = about(&folder).map_err(failed)?.length;
@@ -215,19 +215,19 @@ impl UploadStore {
     /// # Errors
     /// Returns `NotFound` for an unknown ID, and `Busy` if another connection holds the upload or
     /// `offset` is not its durable length.
-    pub fn take(&self, id: &str, offset: u64) -> Result<ActiveUpload<'_>, Failure> {
+    pub fn take(&self, id: &str, offset: u64) -> Result<ActiveUpload<'_>> {
         let lock = self.lock(self.folder(id)?.1)?;
         // Check again: another connection may have finished it before the lock was taken.
         let (folder, _) = self.folder(id)?;
         let (received, _) = synced(&folder).map_err(failed)?;
         let about = about(&folder).map_err(failed)?;
         if !folder.join("data").exists() {
-            return Err(Failure::new(ErrorCode::Busy, "the upload has already finished"));
+            return Err(Error::new(ErrorCode::Busy, "the upload has already finished"));
         }
         if received != offset {
             let text =
                 format!("wrong offset {offset}: {received} bytes were received; resume from there");
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(Error::new(ErrorCode::Busy, text));
         }
         let mut data = File::options().read(true).write(true).open(folder.join("data"));
         if let Ok(data) = &mut data {
@@ -248,7 +248,7 @@ impl UploadStore {
     ///
     /// # Errors
     /// Returns `NotFound` for an unknown ID, and `Busy` if a connection holds the upload.
-    pub fn forget(&self, id: &str) -> Result<(), Failure> {
+    pub fn forget(&self, id: &str) -> Result<()> {
         let (folder, id) = self.folder(id)?;
         let _lock = self.lock(id)?;
         fs::remove_dir_all(folder).map_err(failed)
@@ -281,11 +281,13 @@ impl ActiveUpload<'_> {
     ///
     /// # Errors
     /// Returns `Usage` if the data exceeds the declared length. Also fails on I/O errors.
-    pub fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+    pub fn write(&mut self, data: &[u8]) -> Result<()> {
         let received = self.received + data.len() as u64;
         if received > self.about.length {
-            let text = format!("the upload exceeds its declared {} bytes", self.about.length);
-            return Err(Failure::new(ErrorCode::Usage, text));
+            return Err(usage(format!(
+                "the upload exceeds its declared {} bytes",
+                self.about.length
+            )));
         }
         self.data.write_all(data).map_err(failed)?;
         self.received = received;
@@ -299,7 +301,7 @@ impl ActiveUpload<'_> {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn sync(&mut self) -> Result<(), Failure> {
+    pub fn sync(&mut self) -> Result<()> {
         let sure = self.received.min(self.about.length.saturating_sub(1));
         let said = || {
             self.data.sync_data()?;
@@ -325,7 +327,7 @@ impl ActiveUpload<'_> {
     ///
     /// # Errors
     /// Returns the errors of [`Handler::upload`].
-    pub fn finish(mut self, handler: &dyn Handler, access: &Access) -> Result<Written, Failure> {
+    pub fn finish(mut self, handler: &dyn Handler, access: &Access) -> Result<Written> {
         let ended = self.put(handler, access);
         // `Degraded` means that the file was created, with fewer copies than its policy requires.
         let is_there = match &ended {
@@ -346,13 +348,13 @@ impl ActiveUpload<'_> {
         ended
     }
 
-    fn put(&mut self, handler: &dyn Handler, access: &Access) -> Result<Written, Failure> {
+    fn put(&mut self, handler: &dyn Handler, access: &Access) -> Result<Written> {
         let mut upload = handler.upload(&self.about.path, self.about.expected.clone(), access)?;
         self.data.rewind().map_err(failed)?;
         let mut piece = vec![0; READ_BYTES];
         loop {
             match self.data.read(&mut piece).map_err(failed)? {
-                0 => return upload.finish(),
+                0 => return Ok(upload.finish()?),
                 len => upload.write(&piece[..len])?,
             }
         }
@@ -380,7 +382,7 @@ mod tests {
         let second = uploads();
         let offset = second.offset(&id).unwrap();
         assert_eq!((offset.received, offset.length), (4, 10));
-        assert!(second.take(&id, 6).is_err_and(|error| error.message.contains("4 bytes")));
+        assert!(second.take(&id, 6).is_err_and(|error| error.to_string().contains("4 bytes")));
         let mut upload = second.take(&id, 4).unwrap();
         assert!(upload.write(b"1234567").is_err_and(|error| error.code == ErrorCode::Usage));
         upload.write(b"123456").unwrap();
@@ -411,7 +413,9 @@ mod tests {
         assert!(uploads.offset(&ids[1]).is_ok());
         let huge = UploadInfo::new(b"a".to_vec(), u64::MAX, Expected::Whatever);
         uploads.forget(&ids[1]).unwrap();
-        assert!(uploads.begin(&huge).is_err_and(|error| error.message.contains("are available")));
+        assert!(
+            uploads.begin(&huge).is_err_and(|error| error.to_string().contains("are available"))
+        );
     }
 
     #[test]

@@ -12,6 +12,7 @@ use super::manifest::{Entry, Manifest, Problems, join};
 use super::reader::{Listing, Piece, Reader, missing};
 use super::repository::Repository;
 use crate::content::{inline_block, read_directory};
+use crate::types::error::{Result, usage};
 use crate::types::{Cid, FileKind};
 
 /// The state of one backup.
@@ -255,10 +256,8 @@ fn sample(index: &Index, fraction: f64) -> Vec<usize> {
 }
 
 /// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.
-pub(crate) fn parse_sample(text: &str) -> Result<f64, String> {
+pub(crate) fn parse_sample(text: &str) -> Result<f64> {
     let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
     let number = number.filter(|number| *number > 0.0 && *number <= 100.0);
-    number
-        .map(|number| number / 100.0)
-        .ok_or_else(|| "expected a percentage, such as 5%".to_owned())
+    number.map(|number| number / 100.0).ok_or_else(|| usage("expected a percentage, such as 5%"))
 }

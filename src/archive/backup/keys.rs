@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::error::BackupError;
 use crate::backends::encryption::passphrase::Passphrase;
 use crate::backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
+use crate::types::error::Result;
 use crate::types::input::encoding::decode_text;
 use crate::types::{cid, hex, printable};
 
@@ -36,11 +37,11 @@ pub(crate) struct Credentials {
 }
 
 /// Reads and decodes a file. It may be a pipe, and its permissions are not checked.
-fn read_key_file<T>(path: &Path, decode: fn(&[u8]) -> Result<T, String>) -> Result<T, BackupError> {
+fn read_key_file<T>(path: &Path, decode: fn(&[u8]) -> Result<T>) -> Result<T, BackupError> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
     let read = file.and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes));
-    read.map_err(|error| error.to_string()).and_then(|_| decode(&bytes)).map_err(|why| {
+    read.map_err(|error| error.to_string()).and_then(|_| Ok(decode(&bytes)?)).map_err(|why| {
         BackupError::Usage(format!("cannot read {}: {why}", printable(&path.to_string_lossy())))
     })
 }
@@ -84,14 +85,18 @@ impl Credentials {
     /// An empty passphrase is an error: it is usually a failed `$(...)`, which must not turn
     /// encryption off.
     pub(super) fn parse_passphrase(&self) -> Result<Option<Passphrase>, BackupError> {
-        let parse = |text| Passphrase::new(text, self.is_comment).map_err(BackupError::Usage);
+        let parse = |text| {
+            Passphrase::new(text, self.is_comment).map_err(|error| BackupError::Usage(error.into()))
+        };
         self.passphrase.as_deref().map(parse).transpose()
     }
 
     /// Fails unless a new target could be created with the passphrase, if there is one.
     pub fn check_for_new_target(&self) -> Result<(), BackupError> {
         let check = |passphrase: Passphrase| passphrase.for_new_key().map(drop);
-        self.parse_passphrase()?.map_or(Ok(()), check).map_err(BackupError::Usage)
+        self.parse_passphrase()?
+            .map_or(Ok(()), check)
+            .map_err(|error| BackupError::Usage(error.into()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -152,7 +157,8 @@ impl Keys {
 
     /// Generates a key. Returns it as an identity file that is encrypted with `passphrase`.
     pub fn generate_wrapped(passphrase: &Passphrase) -> Result<Vec<u8>, BackupError> {
-        let passphrase = passphrase.for_new_key().map_err(BackupError::Usage)?;
+        let passphrase =
+            passphrase.for_new_key().map_err(|error| BackupError::Usage(error.into()))?;
         let mut recipient = age::scrypt::Recipient::new(passphrase.expose().to_owned().into());
         recipient.set_work_factor(WORK_FACTOR);
         let encryptor = age::Encryptor::with_recipients(std::iter::once(&recipient as _));

@@ -6,6 +6,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::types::Timestamp;
+use crate::types::error::Result;
 use crate::types::input::duration::parse_duration;
 
 /// The clocks of two machines that share a target may differ by this much.
@@ -28,7 +29,7 @@ fn is_jump(
 
 /// Parses the duration of `--keep-within`. `m` is minutes elsewhere in Cairn, and months in restic
 /// and borg, so it keeps the longer. Also returns the note that says so.
-pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>), String> {
+pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
     let as_minutes = parse_duration(text)?;
     let mut as_months = String::new();
     let chars: Vec<char> = text.chars().collect();

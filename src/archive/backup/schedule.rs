@@ -14,6 +14,7 @@ use super::patterns::Patterns;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
 use crate::metadata::AUTOMATIC;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 use crate::types::macros::named_enum;
 use crate::types::{Timestamp, printable};
@@ -41,10 +42,10 @@ named_enum! {
 }
 
 impl ScheduleTask {
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self> {
         let found =
             Self::ALL.into_iter().find(|task| text.trim().eq_ignore_ascii_case(task.as_str()));
-        found.ok_or_else(|| "expected snapshot, backup, verify or drill".to_owned())
+        found.ok_or_else(|| usage("expected snapshot, backup, verify or drill"))
     }
 }
 
@@ -151,32 +152,35 @@ impl ScheduleSpec {
         }
     }
 
-    pub fn timing(&self) -> Result<Timing, String> {
+    pub fn timing(&self) -> Result<Timing> {
         let every = match self.every.trim().to_ascii_lowercase().as_str() {
             "hour" | "hourly" => Duration::from_hours(1),
             "day" | "daily" => Duration::from_secs(DAY_S),
             "week" | "weekly" => Duration::from_secs(7 * DAY_S),
             "month" | "monthly" => Duration::from_secs(30 * DAY_S),
-            _ => parse_duration(&self.every).map_err(|cause| format!("every: {cause}"))?,
+            _ => parse_duration(&self.every).map_err(|cause| usage(format!("every: {cause}")))?,
         };
         if !(1..=MAX_INTERVAL_S).contains(&every.as_secs()) {
-            return Err("every: use an interval from 1 second to 10 years".into());
+            return Err(usage("every: use an interval from 1 second to 10 years"));
         }
         let Some(text) = &self.at else { return Ok(Timing { every, at: None }) };
         let at = parse_time_of_day(text).ok_or_else(|| {
-            format!("at: `{}` is not a time of day; use 24 hours, as in 02:30", printable(text))
+            usage(format!(
+                "at: `{}` is not a time of day; use 24 hours, as in 02:30",
+                printable(text)
+            ))
         })?;
         if !every.as_secs().is_multiple_of(DAY_S) {
-            return Err(
-                "at: a time of day needs an interval of whole days, such as 1d or 30d".into()
-            );
+            return Err(usage(
+                "at: a time of day needs an interval of whole days, such as 1d or 30d",
+            ));
         }
         Ok(Timing { every, at: Some(at) })
     }
 
-    pub fn retention(&self) -> Result<Retention, String> {
+    pub fn retention(&self) -> Result<Retention> {
         let count = |key: &str, value: Option<u32>| match value {
-            Some(0) => Err(format!("{key}: use at least 1, or leave it out")),
+            Some(0) => Err(usage(format!("{key}: use at least 1, or leave it out"))),
             value => Ok(value.unwrap_or(0)),
         };
         let within = self
@@ -191,23 +195,23 @@ impl ScheduleSpec {
             weekly: count("keep_weekly", self.keep_weekly)?,
             monthly: count("keep_monthly", self.keep_monthly)?,
             yearly: count("keep_yearly", self.keep_yearly)?,
-            within: within.map_err(|cause| format!("keep_within: {cause}"))?,
+            within: within.map_err(|cause| usage(format!("keep_within: {cause}")))?,
         })
     }
 
     /// Returns the target. A relative path is refused, because a daemon has no working directory.
-    pub fn location(&self) -> Result<Location, String> {
+    pub fn location(&self) -> Result<Location> {
         let task = self.task.as_str();
         let text = self.target.as_deref().map(str::trim).filter(|text| !text.is_empty());
-        let text = text.ok_or_else(|| format!("target: a {task} schedule needs one"))?;
+        let text = text.ok_or_else(|| usage(format!("target: a {task} schedule needs one")))?;
         if !text.starts_with('/') && !text.contains("://") {
-            return Err("target: use an absolute path or a backend URL".into());
+            return Err(usage("target: use an absolute path or a backend URL"));
         }
-        Location::parse(text).map_err(|error| format!("target: {error}"))
+        Location::parse(text).map_err(|error| usage(format!("target: {error}")))
     }
 
     /// Refuses a target whose URL asks for an encryption that would not be applied.
-    pub fn check_encryption(&self) -> Result<(), String> {
+    pub fn check_encryption(&self) -> Result<()> {
         let has_keys = !self.encrypt_to.is_empty()
             || self.identity.is_some()
             || self.passphrase_file.is_some();
@@ -216,13 +220,13 @@ impl ScheduleSpec {
             return Ok(());
         };
         Location::refuse_encrypt_setting(target.trim(), has_keys)
-            .map_err(|e| format!("target: {e}"))
+            .map_err(|e| usage(format!("target: {e}")))
     }
 
     /// Returns the share of the data that a verification reads.
-    pub fn fraction(&self) -> Result<f64, String> {
+    pub fn fraction(&self) -> Result<f64> {
         let fraction = self.sample.as_deref().map_or(Ok(1.0), parse_sample);
-        fraction.map_err(|cause| format!("sample: {cause}"))
+        fraction.map_err(|cause| usage(format!("sample: {cause}")))
     }
 
     /// Returns the directory as manifests record it.
@@ -234,22 +238,26 @@ impl ScheduleSpec {
 
     /// Checks everything that needs neither the volume nor the target. A message starts with the
     /// key that it is about.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<()> {
         use ScheduleTask::{Backup, Drill, Snapshot, Verify};
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if !(1..=MAX_NAME_BYTES).contains(&self.name.len())
             || !self.name.chars().all(is_plain)
             || self.name.starts_with('-')
         {
-            return Err(format!("name: use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"));
+            return Err(usage(format!(
+                "name: use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"
+            )));
         }
         if self.name == AUTOMATIC {
-            return Err(format!("name: `{AUTOMATIC}` is reserved for automatic restore points"));
+            return Err(usage(format!(
+                "name: `{AUTOMATIC}` is reserved for automatic restore points"
+            )));
         }
         self.timing()?;
         self.fraction()?;
         Patterns::parse(self.exclude.iter().map(String::as_str))
-            .map_err(|e| format!("exclude: {e}"))?;
+            .map_err(|e| usage(format!("exclude: {e}")))?;
         let has_rules = self.retention()? != Retention::default();
         let files = [
             ("identity", &self.identity),
@@ -259,7 +267,7 @@ impl ScheduleSpec {
         ];
         for (key, path) in files {
             if path.as_ref().is_some_and(|path| !Path::new(path).is_absolute()) {
-                return Err(format!("{key}: use the absolute path of a file or directory"));
+                return Err(usage(format!("{key}: use the absolute path of a file or directory")));
             }
         }
         let with_target = [Backup, Verify, Drill];
@@ -278,7 +286,10 @@ impl ScheduleSpec {
             ("keep", has_rules, &[Snapshot, Backup]),
         ];
         if let Some((key, ..)) = uses.iter().find(|(_, set, by)| *set && !by.contains(&self.task)) {
-            return Err(format!("{key}: a {} schedule has no such setting", self.task.as_str()));
+            return Err(usage(format!(
+                "{key}: a {} schedule has no such setting",
+                self.task.as_str()
+            )));
         }
         if self.task != Snapshot {
             self.location()?;
@@ -286,18 +297,18 @@ impl ScheduleSpec {
         self.check_keys(has_rules)
     }
 
-    fn check_keys(&self, has_rules: bool) -> Result<(), String> {
+    fn check_keys(&self, has_rules: bool) -> Result<()> {
         if self.encrypt_to.iter().any(|key| !key.trim().starts_with("age1")) {
             // The text is not repeated, because it may be a private key.
-            return Err("encrypt_to: expected an age public key (age1…)".into());
+            return Err(usage("encrypt_to: expected an age public key (age1…)"));
         }
         let has_public_key = !self.encrypt_to.is_empty();
         if self.passphrase_file.is_some() && (has_public_key || self.identity.is_some()) {
-            return Err("passphrase_file: give either a passphrase or age keys, not both".into());
+            return Err(usage("passphrase_file: give either a passphrase or age keys, not both"));
         }
         let reads = has_rules || self.task != ScheduleTask::Backup;
         if reads && has_public_key && self.identity.is_none() {
-            return Err("identity: pruning, verifying and drills need the private key".into());
+            return Err(usage("identity: pruning, verifying and drills need the private key"));
         }
         Ok(())
     }
@@ -369,7 +380,7 @@ mod tests {
             ("task = 'drill'; every = '1d'; target = '/b'; keep_daily = 1", "keep"),
         ] {
             let error = spec(text).check().unwrap_err();
-            assert!(error.starts_with(&format!("{key}: ")), "{text}: {error}");
+            assert!(error.to_string().starts_with(&format!("{key}: ")), "{text}: {error}");
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::archive::export::{LOOKAHEAD_BLOCKS, Soon};
 use crate::content::car::stream::CarStream;
 use crate::content::piece::{CommP, capacity};
 use crate::content::{Link, Load};
+use crate::types::error::{Result, usage};
 use crate::types::{Block, ByteSize, Cid, WideCid, cid};
 
 pub(crate) const MANIFEST_NAME: &str = "manifest.json";
@@ -44,14 +45,14 @@ pub(crate) struct Piece {
 }
 
 /// Fails unless `bytes` is a padded piece size.
-pub(crate) fn check_piece_size(bytes: u64) -> Result<(), String> {
+pub(crate) fn check_piece_size(bytes: u64) -> Result<()> {
     if bytes.is_power_of_two() && PIECE_SIZES.contains(&bytes) {
         return Ok(());
     }
     let size = ByteSize(bytes);
-    Err(format!(
+    Err(usage(format!(
         "a piece size must be a power of two from 4KiB to 64GiB, such as 32GiB; {size} is not"
-    ))
+    )))
 }
 
 /// A piece's file and its commitment.

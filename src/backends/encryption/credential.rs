@@ -5,6 +5,7 @@ use std::path::Path;
 use super::age_keys::KeyPair;
 use super::passphrase::Passphrase;
 use crate::runtime::SecretSource;
+use crate::types::error::{Result, usage};
 use crate::types::{Secret, printable_path};
 
 const IDENTITY_PREFIX: &str = "AGE-SECRET-KEY-";
@@ -17,23 +18,26 @@ pub(crate) enum Credential {
 
 impl Credential {
     /// Interprets the answer to a passphrase prompt, which may be a recovery key.
-    pub fn typed(text: Passphrase) -> Result<Self, String> {
+    pub fn typed(text: Passphrase) -> Result<Self> {
         let key = text.given().split_whitespace().collect::<String>().to_uppercase();
         if !key.starts_with(IDENTITY_PREFIX) {
             return Ok(Self::Passphrase(text));
         }
-        KeyPair::parse(&key).ok_or("the key has a typing error: its checksum does not match")?;
+        KeyPair::parse(&key)
+            .ok_or_else(|| usage("the key has a typing error: its checksum does not match"))?;
         Ok(Self::Identities(vec![Secret::new(key)]))
     }
 
     /// Reads a file that `age-keygen` or `cairn key export` wrote, or that holds a recovery key.
-    pub fn identity_file(path: &Path) -> Result<Self, String> {
-        let text = SecretSource::File(path.to_owned()).read()?;
+    pub fn identity_file(path: &Path) -> Result<Self> {
+        let text = SecretSource::File(path.to_owned()).read().map_err(usage)?;
         let lines = text.expose().lines().map(str::trim);
         let keys: Vec<&str> = lines.filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
         if keys.is_empty() || keys.iter().any(|key| KeyPair::parse(key).is_none()) {
             let path = printable_path(path.as_os_str().as_encoded_bytes());
-            return Err(format!("{path} must hold only age private keys ({IDENTITY_PREFIX}...)"));
+            return Err(usage(format!(
+                "{path} must hold only age private keys ({IDENTITY_PREFIX}...)"
+            )));
         }
         Ok(Self::Identities(keys.into_iter().map(|key| Secret::new(key.to_owned())).collect()))
     }

@@ -7,6 +7,7 @@ use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed}
 
 use crate::runtime::SecretSource;
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 use crate::types::input::encoding::decode_text;
 
 pub(crate) const BACKEND_VARIABLE: &str = "CAIRN_PASSPHRASE";
@@ -35,24 +36,24 @@ pub(crate) fn starts_with_comment(text: &str) -> bool {
 
 impl Passphrase {
     /// Takes all of `text`.
-    pub fn new(text: &str, is_comment: bool) -> Result<Self, String> {
+    pub fn new(text: &str, is_comment: bool) -> Result<Self> {
         if text.is_empty() {
-            return Err(EMPTY.to_owned());
+            return Err(usage(EMPTY));
         }
         Ok(Self { given: Secret::new(text.to_owned()), is_comment })
     }
 
     /// Takes the first line of `text`.
-    pub fn first_line(text: &str) -> Result<Self, String> {
+    pub fn first_line(text: &str) -> Result<Self> {
         Self::new(text.lines().next().unwrap_or_default(), false)
     }
 
-    fn of_file_text(text: &str) -> Result<Self, String> {
+    fn of_file_text(text: &str) -> Result<Self> {
         Ok(Self { is_comment: starts_with_comment(text), ..Self::first_line(text)? })
     }
 
     /// Takes the first line of a file's content, which is UTF-8 or UTF-16.
-    pub fn of_file(bytes: &[u8]) -> Result<Self, String> {
+    pub fn of_file(bytes: &[u8]) -> Result<Self> {
         match std::str::from_utf8(bytes) {
             // Decoding would drop a carriage return that is part of a released key.
             Ok(text) if !text.contains('\0') => {
@@ -64,12 +65,12 @@ impl Passphrase {
         }
     }
 
-    pub fn read(source: &SecretSource) -> Result<Self, String> {
-        Self::of_file_text(source.read()?.expose())
+    pub fn read(source: &SecretSource) -> Result<Self> {
+        Self::of_file_text(source.read().map_err(usage)?.expose())
     }
 
     /// Reads the passphrase of backends that the environment names, if any.
-    pub fn in_environment() -> Result<Option<Self>, String> {
+    pub fn in_environment() -> Result<Option<Self>> {
         let value = |name| std::env::var(name).ok();
         let source = std::env::var_os(BACKEND_VARIABLE)
             .map(|_| SecretSource::Variable(BACKEND_VARIABLE.to_owned()))
@@ -99,16 +100,15 @@ impl Passphrase {
     }
 
     /// Returns the text to protect a new key with.
-    pub fn for_new_key(&self) -> Result<Secret, String> {
+    pub fn for_new_key(&self) -> Result<Secret> {
         if self.is_comment {
-            return Err(
+            return Err(usage(
                 "the first line of the passphrase's source looks like a comment, and would \
-                        become the passphrase\nhint: keep only the passphrase there"
-                    .to_owned(),
-            );
+                        become the passphrase\nhint: keep only the passphrase there",
+            ));
         }
         let text = self.canonical();
-        if text.is_empty() { Err(EMPTY.to_owned()) } else { Ok(Secret::new(text)) }
+        if text.is_empty() { Err(usage(EMPTY)) } else { Ok(Secret::new(text)) }
     }
 
     /// Returns the distinct texts that an existing key may be protected with, the likeliest first.
@@ -166,7 +166,10 @@ mod tests {
     fn comment_opens_a_key_but_creates_none() {
         for text in ["# my backups\nsecret\n", " ; note\r\n\r\nsecret", "// note\rsecret"] {
             let passphrase = Passphrase::of_file(text.as_bytes()).unwrap();
-            assert!(passphrase.for_new_key().unwrap_err().contains("comment"), "{text}");
+            assert!(
+                passphrase.for_new_key().unwrap_err().to_string().contains("comment"),
+                "{text}"
+            );
             assert!(text.starts_with(passphrase.forms()[0].expose()));
         }
         for text in ["#1 secret\n\n", "secret\n# note\n"] {

@@ -9,6 +9,7 @@ use super::client;
 use super::error::ErrorHints;
 use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
+use crate::types::error::{Error, ErrorCode, Result};
 
 /// Describes the credentials that `auth=` must supply.
 pub(crate) const AUTH_HELP: &str = "`bearer:TOKEN` or `basic:USER:PASSWORD`";
@@ -68,20 +69,18 @@ pub struct Address {
 
 impl Address {
     /// Parses the scheme, host, port and folder.
-    ///
-    /// # Errors
-    /// Returns a message that describes the problem and how to correct it.
-    pub(crate) fn of(scheme: &'static Scheme, url: &Url) -> Result<Self, String> {
+    pub(crate) fn of(scheme: &'static Scheme, url: &Url) -> Result<Self> {
         let tls = url.scheme() == scheme.tls;
         client::refuse_credentials(url, AUTH_HELP)?;
         let host = match url.host() {
             Some(Host::Domain(name)) if !name.is_empty() => name.to_ascii_lowercase(),
             Some(Host::Ipv4(ip)) => ip.to_string(),
             Some(Host::Ipv6(ip)) => format!("[{ip}]"),
-            _ => return Err(scheme.usage.into()),
+            _ => return Err(Error::from_source(ErrorCode::Usage, scheme.usage)),
         };
-        let folder = folder(url.path().trim_matches('/'))
-            .map_err(|why| format!("the folder after the port {why}"))?;
+        let folder = folder(url.path().trim_matches('/')).map_err(|why| {
+            Error::from_source(ErrorCode::Usage, format!("the folder after the port {why}"))
+        })?;
         let port = url.port().unwrap_or(if tls { TLS_PORT } else { scheme.port });
         let (root, auth, ca) = (None, None, None);
         Ok(Self { scheme, tls, host, port, root, folder, auth, ca, durable: false })
@@ -91,7 +90,7 @@ impl Address {
     ///
     /// # Errors
     /// As [`Address::of`].
-    pub(crate) fn with_root(scheme: &'static Scheme, url: &Url) -> Result<Self, String> {
+    pub(crate) fn with_root(scheme: &'static Scheme, url: &Url) -> Result<Self> {
         let mut location = url.clone();
         location.set_path("");
         let root = format!("{}/", url.path().trim_end_matches('/'));
@@ -99,28 +98,28 @@ impl Address {
     }
 
     /// Parses the value of the setting `key`, which names a further service of a backend.
-    pub(crate) fn of_setting(
-        scheme: &'static Scheme,
-        key: &str,
-        value: &str,
-    ) -> Result<Self, String> {
-        let url =
-            scheme.bare_url(value).ok_or_else(|| format!("{key}={value}: {}", scheme.usage))?;
+    pub(crate) fn of_setting(scheme: &'static Scheme, key: &str, value: &str) -> Result<Self> {
+        let url = scheme.bare_url(value).ok_or_else(|| {
+            Error::from_source(ErrorCode::Usage, format!("{key}={value}: {}", scheme.usage))
+        })?;
         Self::with_root(scheme, &url)
     }
 
     /// Parses a server without a folder. Returns `None` for any other text.
-    pub(crate) fn of_server(scheme: &'static Scheme, text: &str) -> Result<Option<Self>, String> {
+    pub(crate) fn of_server(scheme: &'static Scheme, text: &str) -> Result<Option<Self>> {
         let address = scheme.bare_url(text).map(|url| Self::of(scheme, &url)).transpose()?;
         Ok(address.filter(|address| address.folder.is_empty()))
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not an address setting.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "durable" => flag(key, value).map(|yes| self.durable = yes),
-            "ca" if !self.tls => Err(format!("ca= requires {}://", self.scheme.tls)),
+            "ca" if !self.tls => Err(Error::from_source(
+                ErrorCode::Usage,
+                format!("ca= requires {}://", self.scheme.tls),
+            )),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
         })
@@ -215,11 +214,12 @@ impl Address {
 ///
 /// # Errors
 /// Returns a message that states the allowed length and characters.
-pub(crate) fn folder(text: &str) -> Result<String, String> {
+pub(crate) fn folder(text: &str) -> Result<String> {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     if text.len() > FOLDER_MAX || !text.bytes().all(plain) {
-        return Err(format!(
-            "must have at most {FOLDER_MAX} characters of a-z, 0-9, `-`, `_`, `.`"
+        return Err(Error::from_source(
+            ErrorCode::Usage,
+            format!("must have at most {FOLDER_MAX} characters of a-z, 0-9, `-`, `_`, `.`"),
         ));
     }
     Ok(text.to_owned())
@@ -231,7 +231,7 @@ mod tests {
     use crate::backends::kinds::kubo::KUBO;
 
     fn address(text: &str) -> Result<Address, String> {
-        Address::of(&KUBO, &text.parse().unwrap())
+        Ok(Address::of(&KUBO, &text.parse().unwrap())?)
     }
 
     #[test]
@@ -263,9 +263,14 @@ mod tests {
         }
         let mut plain = address("ipfs://h").unwrap();
         let message = plain.set("auth", "bearer:hidden").unwrap().unwrap_err();
-        assert!(message.contains("auth=env:") && !message.contains("hidden"), "{message}");
+        assert!(
+            message.to_string().contains("auth=env:") && !message.to_string().contains("hidden"),
+            "{message}"
+        );
         plain.set("auth", "file:/etc/kubo").unwrap().unwrap();
-        assert!(plain.set("ca", "/etc/ca.pem").unwrap().unwrap_err().contains("ipfs+https"));
+        assert!(
+            plain.set("ca", "/etc/ca.pem").unwrap().unwrap_err().to_string().contains("ipfs+https")
+        );
         let mut tls = address("ipfs+https://h").unwrap();
         tls.set("ca", "/etc/ca.pem").unwrap().unwrap();
         assert!(tls.set("ca", "ca.pem").unwrap().is_err());

@@ -18,6 +18,7 @@ use super::trust::Trust;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::runtime::{Bridge, SecretSource};
+use crate::types::error::{Result, usage};
 use crate::types::{Secret, printable};
 
 /// Timeout for establishing a connection.
@@ -32,18 +33,14 @@ const EXCERPT_MAX: usize = 300;
 ///
 /// # Errors
 /// Fails if the certificates cannot be read or parsed.
-pub(crate) fn client(
-    ca: Option<&Path>,
-    is_loopback: bool,
-    queues: &SendQueues,
-) -> Result<Client, String> {
+pub(crate) fn client(ca: Option<&Path>, is_loopback: bool, queues: &SendQueues) -> Result<Client> {
     queues.attach(builder(ca, is_loopback)?).build().map_err(|error| {
-        format!("cannot create the HTTP client: {}", TransportFailure::of(error).1)
+        usage(format!("cannot create the HTTP client: {}", TransportFailure::of(error).1))
     })
 }
 
 /// Like [`client`], for a caller that sets more options. A `direct` client bypasses any proxy.
-pub(crate) fn builder(ca: Option<&Path>, direct: bool) -> Result<ClientBuilder, String> {
+pub(crate) fn builder(ca: Option<&Path>, direct: bool) -> Result<ClientBuilder> {
     builder_with_identity(ca, direct, None)
 }
 
@@ -52,7 +49,7 @@ pub(crate) fn builder_with_identity(
     ca: Option<&Path>,
     direct: bool,
     identity: Option<&[u8]>,
-) -> Result<ClientBuilder, String> {
+) -> Result<ClientBuilder> {
     // The provider is process-wide. An error only means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut builder = Client::builder()
@@ -65,10 +62,12 @@ pub(crate) fn builder_with_identity(
     }
     let invalid = "cert= and key= must name a certificate and its key, in PEM form";
     if let Some(path) = ca {
-        let trust = Trust::read(path).map_err(|why| format!("ca={}{why}", path.display()))?;
-        builder = builder.tls_backend_preconfigured(trust.into_config(identity).ok_or(invalid)?);
+        let trust =
+            Trust::read(path).map_err(|why| usage(format!("ca={}{why}", path.display())))?;
+        builder = builder
+            .tls_backend_preconfigured(trust.into_config(identity).ok_or_else(|| usage(invalid))?);
     } else if let Some(pem) = identity {
-        builder = builder.identity(Identity::from_pem(pem).map_err(|_| invalid)?);
+        builder = builder.identity(Identity::from_pem(pem).map_err(|_| usage(invalid))?);
     }
     Ok(builder)
 }
@@ -77,11 +76,11 @@ pub(crate) fn builder_with_identity(
 ///
 /// # Errors
 /// Fails if the TLS library cannot be initialized.
-pub(crate) fn unix_client(socket: &Path) -> Result<Client, String> {
+pub(crate) fn unix_client(socket: &Path) -> Result<Client> {
     drop(rustls::crypto::ring::default_provider().install_default());
     let builder = Client::builder().unix_socket(socket).tls_certs_only([]);
     let builder = builder.redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);
-    builder.no_proxy().build().map_err(|error| TransportFailure::of(error).1)
+    builder.no_proxy().build().map_err(|error| TransportFailure::of(error).1).map_err(usage)
 }
 
 /// The reason a request produced no complete response.
@@ -228,22 +227,26 @@ pub(crate) fn is_loopback(host: Option<Host<&str>>) -> bool {
 }
 
 /// Parses the value of `ca=`, which must be an absolute path.
-pub(crate) fn ca(value: &str) -> Result<PathBuf, String> {
+pub(crate) fn ca(value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
-    if path.is_absolute() { Ok(path) } else { Err(format!("ca={value}: use an absolute path")) }
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(usage(format!("ca={value}: use an absolute path")))
+    }
 }
 
 /// Parses the value of `auth=`. `auth_help` describes the expected credentials in error messages.
-pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String> {
+pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource> {
     match SecretSource::parse(value) {
         Some(SecretSource::File(path)) if !path.is_absolute() => {
-            Err(format!("auth=file:{}: use an absolute path", path.display()))
+            Err(usage(format!("auth=file:{}: use an absolute path", path.display())))
         }
         Some(source) => Ok(source),
-        None => Err(format!(
+        None => Err(usage(format!(
             "auth= takes the source of the credentials, not their value: {}",
             secret_in_url_error(auth_help)
-        )),
+        ))),
     }
 }
 
@@ -251,14 +254,14 @@ pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String>
 ///
 /// # Errors
 /// Fails if the secret is malformed. The message never includes the secret.
-pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue, String> {
+pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue> {
     let text = secret.expose().trim();
     let scheme = text.split_once(':').map(|(scheme, rest)| (scheme.to_ascii_lowercase(), rest));
     secret_header(&match scheme.as_ref().map(|(scheme, rest)| (scheme.as_str(), *rest)) {
         Some(("basic", pair)) if pair.contains(':') => {
             format!("Basic {}", Base::Base64Pad.encode(pair))
         }
-        Some(("basic", _)) => return Err("`basic:` needs USER:PASSWORD after it".into()),
+        Some(("basic", _)) => return Err(usage("`basic:` needs USER:PASSWORD after it")),
         Some(("bearer", token)) => format!("Bearer {token}"),
         _ => format!("Bearer {text}"),
     })
@@ -268,9 +271,9 @@ pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue, String> {
 ///
 /// # Errors
 /// Fails if `text` contains characters that are invalid in a header.
-pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
+pub(crate) fn secret_header(text: &str) -> Result<HeaderValue> {
     let mut value = HeaderValue::from_str(text)
-        .map_err(|_| "it contains characters that are not allowed in an HTTP header".to_owned())?;
+        .map_err(|_| usage("it contains characters that are not allowed in an HTTP header"))?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -319,11 +322,11 @@ where
 }
 
 /// Fails if `url` has a user or a password.
-pub(crate) fn refuse_credentials(url: &url::Url, auth_help: &str) -> Result<(), String> {
+pub(crate) fn refuse_credentials(url: &url::Url, auth_help: &str) -> Result<()> {
     if url.username().is_empty() && url.password().is_none() {
         return Ok(());
     }
-    Err(secret_in_url_error(auth_help))
+    Err(usage(secret_in_url_error(auth_help)))
 }
 
 #[cfg(test)]
@@ -335,9 +338,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("ca.pem");
         let open = || client(Some(&file), true, &SendQueues::default()).err();
-        assert!(open().unwrap().contains("ca.pem: "));
+        assert!(open().unwrap().to_string().contains("ca.pem: "));
         std::fs::write(&file, "nothing").unwrap();
-        assert!(open().unwrap().contains("no certificate"));
+        assert!(open().unwrap().to_string().contains("no certificate"));
     }
 
     #[test]

@@ -29,6 +29,7 @@ use crate::backends::pacing::{admit_download, admit_request};
 use crate::runtime::SecretSource;
 use crate::runtime::progress::Transfer;
 use crate::types::Secret;
+use crate::types::error::Result;
 
 /// Maximum size in bytes of a response line, and of any response other than a block.
 const LINE_MAX: usize = 1 << 20;
@@ -58,7 +59,7 @@ fn invalid(message: String) -> BackendError {
 
 /// Builds the header value from `bearer:TOKEN`, `basic:USER:PASSWORD` or a bare token. With
 /// `is_key`, the secret is used verbatim.
-fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue, String> {
+fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue> {
     if is_key {
         client::secret_header(secret.expose().trim())
     } else {

@@ -16,6 +16,8 @@ use rustls::{
 };
 use x509_parser::certificate::X509Certificate;
 
+use crate::types::error::{Result, usage};
+
 /// The certificates of one PEM file. Each is trusted as an authority, and as a server's own.
 #[derive(Debug)]
 pub(crate) struct Trust {
@@ -37,9 +39,9 @@ fn has_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> 
 
 impl Trust {
     /// Reads a PEM file. The error follows the file's name in a message.
-    pub fn read(path: &Path) -> Result<Self, String> {
-        let pem = std::fs::read(path).map_err(|error| format!(": {error}"))?;
-        let none = || " has no certificate in PEM form".to_owned();
+    pub fn read(path: &Path) -> Result<Self> {
+        let pem = std::fs::read(path).map_err(|error| usage(format!(": {error}")))?;
+        let none = || usage(" has no certificate in PEM form");
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
         let (certificates, mut roots) = (certificates.map_err(|_| none())?, RootCertStore::empty());
         roots.add_parsable_certificates(certificates.iter().cloned());

@@ -8,9 +8,9 @@ use url::Url;
 
 use crate::backends::BackendSpec;
 use crate::config::LocalRole;
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::replication::Policy;
 use crate::runtime::{Medium, is_usb_disk};
+use crate::types::error::{Result, failed, usage};
 
 /// Returns `path`, or its nearest ancestor that exists.
 pub(super) fn existing(path: &Path) -> &Path {
@@ -18,7 +18,7 @@ pub(super) fn existing(path: &Path) -> &Path {
 }
 
 /// Resolves the part of an absolute path that exists, so that it does not lead through the folder.
-pub(super) fn resolved(path: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn resolved(path: &Path) -> Result<PathBuf> {
     let start = existing(path);
     let mut canonical = start.canonicalize().map_err(failed)?;
     canonical.extend(path.strip_prefix(start).map_err(failed)?);
@@ -26,12 +26,12 @@ pub(super) fn resolved(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Returns the filesystem that holds `path`, or will hold it.
-pub(super) fn device_of(path: &Path) -> Result<u64, Failure> {
+pub(super) fn device_of(path: &Path) -> Result<u64> {
     let found = std::fs::metadata(existing(path));
     Ok(found.map_err(|error| failed(format!("{}: {error}", path.display())))?.dev())
 }
 
-fn disks_at(path: &Path) -> Result<BTreeSet<String>, Failure> {
+fn disks_at(path: &Path) -> Result<BTreeSet<String>> {
     let device = device_of(path)?;
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
     Ok(match Medium::of(&device, existing(path)).map_err(failed)? {
@@ -46,7 +46,7 @@ fn setting(spec: &BackendSpec, key: &str) -> Option<String> {
 }
 
 /// Returns the disks, the server or the bucket with which a backend would be lost.
-fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>, Failure> {
+fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>> {
     if let Some(domain) = setting(spec, "domain") {
         return Ok([format!("domain {domain}")].into());
     }
@@ -59,10 +59,7 @@ fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>, Failure> {
 }
 
 /// Parses the URLs of the backends that are not `known` yet. `/mnt/usb/cairn` is called `usb`.
-pub(super) fn new_backends(
-    urls: &[String],
-    known: &[BackendSpec],
-) -> Result<Vec<BackendSpec>, Failure> {
+pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec<BackendSpec>> {
     let mut all = known.to_vec();
     for url in urls {
         let alone = BackendSpec::parse(url, &[]).map_err(usage)?;
@@ -88,7 +85,7 @@ pub(super) fn attainable_policy(
     volume: &Path,
     role: LocalRole,
     backends: &[BackendSpec],
-) -> Result<Policy, Failure> {
+) -> Result<Policy> {
     let mut used = disks_at(volume)?;
     let mut independent = 0u8;
     for spec in backends.iter().filter(|spec| !spec.is_read_only()) {
@@ -111,7 +108,7 @@ pub(super) fn attainable_policy(
 
 /// Adds the settings that suit a new backend, unless its URL has them: `removable=1` on a USB disk,
 /// and a capacity alarm of at least `alarm_bytes`.
-pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<BackendSpec, Failure> {
+pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<BackendSpec> {
     let mut settings = BTreeMap::new();
     if let Some(path) = spec.path()
         && disks_at(&path)?.iter().any(|disk| is_usb_disk(disk))

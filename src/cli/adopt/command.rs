@@ -10,8 +10,7 @@ use serde::Serialize;
 use super::autostart::{Unit, has_systemd, occasion};
 use super::backends::{resolved, url_with_id};
 use super::dialogue::{
-    confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, with_hint,
-    with_volume,
+    confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, with_volume,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
 use crate::admin::adopt::folder::renew;
@@ -27,11 +26,11 @@ use crate::cli::mount::command::mount_existing;
 use crate::cli::output::{Output, ask, is_interactive, shown};
 use crate::cli::volume::setup::volume_dir;
 use crate::config::{Config, LocalChange, Settings};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::runtime::{Shutdown, UseKind, failpoint, uses_below};
+use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::create::prepare_folder;
 use crate::volume::identity::Identity;
@@ -79,7 +78,7 @@ struct Adopted<'a> {
     moved: &'a Moved,
 }
 
-pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<(), Failure> {
+pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     let folder = resolve_folder(&request.folder)?;
     if let Some(volume) = mounted_at(&folder)? {
         output.set_volume(&volume);
@@ -103,7 +102,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<(), Failure> {
         Suggestion::cairn("leave").path(folder).on(volume)
     );
     let moved = with_volume(volume, Intent::Own, output, |volume, progress| {
-        move_in::adopt(volume, folder, progress).map_err(|failure| with_hint(failure, &hint))
+        move_in::adopt(volume, folder, progress).map_err(|failure| failure.with_hint(&hint))
     })?;
     report_exceptions(&moved, output);
     if renew(folder).is_err() {
@@ -114,18 +113,18 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<(), Failure> {
             ));
         }
     }
-    mount_existing(volume, folder, output).map_err(|failure| with_hint(failure, &hint))?;
+    mount_existing(volume, folder, output).map_err(|failure| failure.with_hint(&hint))?;
     shell_note.iter().for_each(|note| output.note(note));
     conclude(request, folder, volume, &moved, output)
 }
 
 /// Fails unless the mount is the result that the request asks for.
-fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<(), Failure> {
+fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
     Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone())?;
     Transition::Left.refuse(volume)?;
     let busy = |hint: String| {
         let text = format!("{} is already a mount\nhint: {hint}", shown(folder));
-        Err(Failure::new(ErrorCode::Busy, text))
+        Err(Error::new(ErrorCode::Busy, text))
     };
     if let Some(hidden) = HiddenFiles::of(volume) {
         return busy(format!("{} {}", hidden.problem(), hidden.remedy(volume)));
@@ -144,7 +143,7 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<(), Fa
 }
 
 /// Creates the volume, or adapts the existing one.
-fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<(), Failure> {
+fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<()> {
     let dir = &plan.volume;
     let urls: Vec<String> = plan.added.iter().map(url_with_id).collect();
     warn_of_plaintext(dir, &urls)?;
@@ -188,7 +187,7 @@ fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<(), Failur
 }
 
 /// Returns the status once it is `ok`, or the queue has stopped shrinking.
-fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus, Failure> {
+fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
     let target = Target::of_volume(Some(volume.to_owned()))?;
     let mut least_pending = u64::MAX;
     let mut since = Instant::now();
@@ -213,7 +212,7 @@ fn conclude(
     volume: &Path,
     moved: &Moved,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let VolumeStatus { state, files, bytes, summary, next_step, .. } =
         settled_status(volume, output)?;
     let mut lines = vec![format!(
@@ -243,7 +242,7 @@ fn conclude(
         return Ok(());
     }
     let text = format!("the state is not ok: {summary}\nhint: {}", next_step.unwrap_or_default());
-    Err(Failure::new(ErrorCode::Degraded, text))
+    Err(Error::new(ErrorCode::Degraded, text))
 }
 
 fn offer_autostart(

@@ -8,15 +8,15 @@ use crate::cli::args::path::expand_home;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr, shown};
 use crate::daemon::has_joined;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::Progress;
 use crate::runtime::raise_descriptor_limit;
 use crate::types::Suggestion;
+use crate::types::error::{Result, failed, not_found, usage};
 use crate::volume::Volume;
 use crate::volume::startup::Intent;
 
 /// Returns the canonical path of the folder, after detaching a dead mount from it.
-pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf> {
     let path =
         std::path::absolute(expand_home(typed.to_owned()).map_err(usage)?).map_err(failed)?;
     crate::fuse::clear_dead(&path).map_err(failed)?;
@@ -24,14 +24,14 @@ pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf, Failure> {
         Ok(folder) if folder.is_dir() => Ok(folder),
         Ok(_) => Err(usage(format!("{} is not a directory", shown(&path)))),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(Failure::new(ErrorCode::NotFound, format!("{} does not exist", shown(&path))))
+            Err(not_found(format!("{} does not exist", shown(&path))))
         }
         Err(error) => Err(failed(format!("{}: {error}", shown(&path)))),
     }
 }
 
 /// Returns the directory of the volume whose root is mounted at `folder`.
-pub(super) fn mounted_at(folder: &Path) -> Result<Option<PathBuf>, Failure> {
+pub(super) fn mounted_at(folder: &Path) -> Result<Option<PathBuf>> {
     match Target::try_of_path(folder)? {
         Some((target, inner)) if inner.is_empty() => Ok(Some(target.volume().to_owned())),
         Some((target, _)) => Err(usage(format!(
@@ -44,7 +44,7 @@ pub(super) fn mounted_at(folder: &Path) -> Result<Option<PathBuf>, Failure> {
 }
 
 /// Refuses a volume that other machines write to.
-pub(super) fn refuse_shared(volume: &Path) -> Result<(), Failure> {
+pub(super) fn refuse_shared(volume: &Path) -> Result<()> {
     if !has_joined(volume) && !volume.join("follow").exists() {
         return Ok(());
     }
@@ -56,7 +56,7 @@ pub(super) fn refuse_shared(volume: &Path) -> Result<(), Failure> {
 }
 
 /// Shows the plan, and fails unless the user agrees.
-pub(super) fn confirm(plan: &[String], yes: bool) -> Result<(), Failure> {
+pub(super) fn confirm(plan: &[String], yes: bool) -> Result<()> {
     plan.iter().for_each(print_stderr);
     if !yes && !is_interactive() {
         Err(usage("nothing was changed; add --yes to carry out this plan"))
@@ -72,18 +72,14 @@ pub(super) fn with_volume<T>(
     dir: &Path,
     intent: Intent,
     output: &Output,
-    work: impl FnOnce(&Volume, Progress<'_>) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+    work: impl FnOnce(&Volume, Progress<'_>) -> Result<T>,
+) -> Result<T> {
     raise_descriptor_limit();
     let volume = Target::of_volume(Some(dir.to_owned()))?.open(intent)?;
     let mut bar = output.progress();
     let result = work(&volume, &mut |report| bar.show(&report));
     let closed = volume.close();
-    result.and_then(|value| closed.map(|()| value))
-}
-
-pub(super) fn with_hint(failure: Failure, hint: &str) -> Failure {
-    Failure::new(failure.code, format!("{}\nhint: {hint}", failure.message))
+    result.and_then(|value| Ok(closed.map(|()| value)?))
 }
 
 pub(super) fn report_exceptions(moved: &Moved, output: &Output) {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::autostart::Unit;
 use super::dialogue::{
-    confirm, mounted_at, refuse_shared, report_exceptions, resolve_folder, with_hint, with_volume,
+    confirm, mounted_at, refuse_shared, report_exceptions, resolve_folder, with_volume,
 };
 use crate::admin::adopt::move_out;
 use crate::admin::adopt::report::Moved;
@@ -15,8 +15,8 @@ use crate::cli::client::Target;
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
 use crate::cli::mount::unmount::unmount_volume;
 use crate::cli::output::{Output, shown};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::status::report::GetStatus;
+use crate::types::error::{ErrorCode, Result, failed, not_found};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::mountpoint::memory::{forget, remember, remembered};
 use crate::volume::mountpoint::transition::Transition;
@@ -51,22 +51,21 @@ struct Left {
     moved: Moved,
 }
 
-fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target, Failure> {
+fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target> {
     if is_mounted {
         return Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone());
     }
     let Some(volume) = request.volume.clone().or_else(|| remembered(folder)) else {
-        let text = format!(
+        return Err(not_found(format!(
             "{} is a plain folder\nhint: if it belongs to a volume that is not mounted, name that \
              with --volume DIR",
             shown(folder)
-        );
-        return Err(Failure::new(ErrorCode::NotFound, text));
+        )));
     };
     Target::of_volume(Some(volume))
 }
 
-pub(crate) fn leave(request: &Leave, output: &Output) -> Result<(), Failure> {
+pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     let folder = &resolve_folder(&request.folder)?;
     let is_mounted = mounted_at(folder)?.is_some();
     let target = volume_of(request, folder, is_mounted)?;
@@ -108,7 +107,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<(), Failure> {
             move_out::leave(volume, folder, progress)
         })
         .map_err(|failure| {
-            with_hint(failure, &format!("fix the cause, then continue with {again}"))
+            failure.with_hint(format!("fix the cause, then continue with {again}"))
         })?;
     }
     forget(folder).map_err(cannot_record)?;
@@ -135,7 +134,7 @@ fn prepare(
     volume: &Path,
     was_mounted: bool,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let prepared = with_volume(volume, Intent::Own, output, |volume, progress| {
         move_out::prepare(volume, folder, request.force, progress)
     });
@@ -147,5 +146,5 @@ fn prepare(
         return Err(failure);
     }
     let forced = Suggestion::cairn("leave --force").path(folder).on(volume);
-    Err(with_hint(failure, &format!("to go on without the backends, run {forced}")))
+    Err(failure.with_hint(format!("to go on without the backends, run {forced}")))
 }

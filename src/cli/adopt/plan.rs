@@ -13,9 +13,9 @@ use crate::cli::client::is_same_directory;
 use crate::cli::mount::command::check_mountpoint;
 use crate::cli::output::{Output, shown};
 use crate::config::{Config, LocalChange, LocalRole, Settings};
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::replication::Policy;
 use crate::runtime::{Room, uses_below, watchers_of};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
@@ -37,7 +37,7 @@ pub(super) struct Plan {
 
 /// Returns the volume that the folder remembers, or else an unused path, if possible on the folder's
 /// filesystem, where the originals make room for it.
-pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf> {
     if let Some(known) = remembered(folder).filter(|known| known.is_dir()) {
         return Ok(known);
     }
@@ -46,7 +46,7 @@ pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf, Failure> {
     let in_home = data.join("cairn").join(name);
     let beside =
         folder.with_file_name(OsString::from_iter([".".as_ref(), name, ".cairn".as_ref()]));
-    let suits = |path: &Path| -> Result<bool, Failure> {
+    let suits = |path: &Path| -> Result<bool> {
         Ok(device_of(path)? == device_of(folder)?
             && !overlaps(path, folder).map_err(failed)?
             && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
@@ -65,7 +65,7 @@ pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf, Failure> {
 
 /// Returns whether the volume has an unfinished adoption of this folder. Fails if either of them is
 /// in another move.
-fn is_resumed(folder: &Path, volume: &Path) -> Result<bool, Failure> {
+fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
     Transition::Left.refuse(volume)?;
     if Transition::Adopting.folder(volume)?.is_some_and(|other| other == folder) {
         return Ok(true);
@@ -84,7 +84,7 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool, Failure> {
     Ok(false)
 }
 
-fn available(path: &Path) -> Result<u64, Failure> {
+fn available(path: &Path) -> Result<u64> {
     let room = Room::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
     Ok(room.available)
 }
@@ -96,7 +96,7 @@ impl Plan {
         urls: &[String],
         local: LocalChange,
         output: &Output,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         check_mountpoint(&volume, &folder)?;
         crate::fuse::check_support()
             .map_err(|missing| failed(format!("{}; {}", missing.cause, missing.fix)))?;
@@ -150,7 +150,7 @@ impl Plan {
         Ok(plan)
     }
 
-    fn check_space(&self, role: LocalRole) -> Result<(), Failure> {
+    fn check_space(&self, role: LocalRole) -> Result<()> {
         let free = available(&self.volume)?;
         if free < self.needed_bytes {
             return Err(failed(format!(
@@ -178,7 +178,7 @@ impl Plan {
         Ok(())
     }
 
-    pub fn describe(&self) -> Result<Vec<String>, Failure> {
+    pub fn describe(&self) -> Result<Vec<String>> {
         let Self { folder, volume, survey, policy, .. } = self;
         let verb = if self.is_resumed { "Continue to adopt" } else { "Adopt" };
         let age = if Identity::exists(volume) { "exists" } else { "new" };
@@ -252,7 +252,7 @@ pub(super) fn alarm_bytes(survey: &Survey) -> u64 {
     survey.bytes.saturating_mul(2)
 }
 
-fn refuse_used_backends(urls: &[String], volume: &Path) -> Result<(), Failure> {
+fn refuse_used_backends(urls: &[String], volume: &Path) -> Result<()> {
     let Some((url, _)) = existing_volumes(urls)?.pop() else { return Ok(()) };
     Err(usage(format!(
         "the backend {} already holds a volume\nhint: name a new directory or prefix as the \

@@ -7,13 +7,14 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use crate::types::error::{Result, usage};
 use crate::types::input::path::parse_path;
 
 /// Replaces a leading `~` with the home directory, and drops spaces before a leading `/` or `~`.
 ///
 /// `~user/...` is refused rather than read as a directory named `~user`. A file whose name merely
 /// starts with `~`, as a glob can produce, is left alone.
-pub(crate) fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
+pub(crate) fn expand_home(path: PathBuf) -> Result<PathBuf> {
     let mut components = path.components();
     let Some(Component::Normal(first)) = components.next() else { return Ok(path) };
     let rest = components.as_path();
@@ -23,10 +24,10 @@ pub(crate) fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
         b"" if !is_bare && !exists() => Ok(Path::new("/").join(rest)),
         b"~" if is_bare && exists() => Ok(path),
         b"~" => Ok(parse_path("~")?.components().chain(rest.components()).collect()),
-        [b'~', ..] if !is_bare && !exists() => Err(format!(
+        [b'~', ..] if !is_bare && !exists() => Err(usage(format!(
             "the shell did not expand {}; remove the quotes or use the full path",
             first.display()
-        )),
+        ))),
         _ => Ok(path),
     }
 }
@@ -44,6 +45,6 @@ mod tests {
         for unchanged in ["./~/a", "a/~", "~$report.docx", "/~", "-", " a/b ", " "] {
             assert_eq!(expanded(unchanged), Ok(unchanged.into()));
         }
-        assert!(expanded("~bob/data").unwrap_err().contains("~bob"));
+        assert!(expanded("~bob/data").unwrap_err().to_string().contains("~bob"));
     }
 }

@@ -5,13 +5,13 @@ use std::time::SystemTime;
 use jiff::tz::TimeZone;
 
 use crate::cli::output::print_stderr;
-use crate::protocol::failure::{Failure, usage};
 use crate::types::Timestamp;
+use crate::types::error::{Result, usage};
 use crate::types::input::time::{civil_time, local_time, rfc3339};
 
 /// Returns the note for a time without a zone that differs from its local reading, or the refusal of
 /// one that lies in the future only as UTC.
-fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Option<String>, String> {
+fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Option<String>> {
     let Some(civil) = civil_time(text) else { return Ok(None) };
     let (Ok(utc), Ok(local)) = (civil.to_zoned(TimeZone::UTC), civil.to_zoned(zone.clone())) else {
         return Ok(None);
@@ -24,13 +24,13 @@ fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Optio
     let read = format!("{} has no time zone, so it is read as UTC, which is {here}", text.trim());
     let instead = format!("for local time, write '{}'", local.strftime("%F %T %:z"));
     if utc_s > now.seconds && local_s <= now.seconds {
-        return Err(format!("{read} and in the future\nhint: {instead}"));
+        return Err(usage(format!("{read} and in the future\nhint: {instead}")));
     }
     Ok(Some(format!("{read}; {instead}")))
 }
 
 /// Checks an argument that may be a time.
-pub(in crate::cli) fn check_time_zone(text: Option<&str>) -> Result<(), Failure> {
+pub(in crate::cli) fn check_time_zone(text: Option<&str>) -> Result<()> {
     let now = Timestamp::from_system(SystemTime::now());
     let note = text.map_or(Ok(None), |text| compare_readings(text, &TimeZone::system(), now));
     if let Some(note) = note.map_err(usage)? {
@@ -57,7 +57,7 @@ mod tests {
         assert!(
             compare("1970-01-02 09:30").unwrap().unwrap().contains("'1970-01-02 09:30:00 +01:00'")
         );
-        assert!(compare("1970-01-02 10:30").unwrap_err().contains("in the future"));
+        assert!(compare("1970-01-02 10:30").unwrap_err().to_string().contains("in the future"));
         assert!(compare("1970-01-02 12:00").unwrap().is_some());
         assert_eq!(compare_readings("1970-01-02 10:30", &TimeZone::UTC, now), Ok(None));
     }

@@ -13,7 +13,7 @@ use super::path::expand_home;
 use super::target::MOUNT_HELP;
 use crate::cli::client::Target;
 use crate::cli::verbs::Arguments;
-use crate::protocol::failure::Failure;
+use crate::types::error::Error;
 
 /// Command names that are accepted in place of each other.
 const SYNONYMS: [[&str; 2]; 3] = [["ls", "list"], ["rm", "remove"], ["umount", "unmount"]];
@@ -29,7 +29,7 @@ pub(crate) enum ParseError {
     /// A usage error, or a request for help or the version.
     Clap(clap::Error),
     /// The volume is named twice, in ways that do not agree.
-    Volume(Failure),
+    Volume(Error),
 }
 
 /// Returns the complete command tree.

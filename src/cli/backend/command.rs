@@ -18,7 +18,6 @@ use crate::cli::key::plaintext::confirm_plaintext;
 use crate::cli::key::setup::ensure_keys_of;
 use crate::cli::output::{Output, is_interactive};
 use crate::config::Settings;
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, EjectBackend, ImportBackend, RecoverBackend, RemoveBackend,
@@ -28,6 +27,7 @@ use crate::protocol::operations::backend::migration::{
     DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
 };
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{BackendId, Suggestion, printable};
 use crate::volume::lookup::unknown_backend;
 
@@ -236,7 +236,7 @@ pub(crate) enum BackendVerb {
     },
 }
 
-pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure> {
+pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
     match verb {
         BackendVerb::Add { url, id, volume } => {
             add(&url, id.as_ref(), &Target::of_volume(volume)?, output)?;
@@ -327,7 +327,7 @@ pub(super) fn volume_named_by(word: &str) -> Option<Target> {
     found.filter(|(_, inner)| inner.is_empty()).map(|(target, _)| target)
 }
 
-fn eject(mut request: EjectBackend, target: &Target, output: &Output) -> Result<(), Failure> {
+fn eject(mut request: EjectBackend, target: &Target, output: &Output) -> Result<()> {
     if request.id.contains('/') {
         request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
     }
@@ -348,7 +348,7 @@ fn replace(
     id: Option<&BackendId>,
     at: MountOrVolume,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     // A mount or a volume cannot be a backend, so in the place of the URL it names the volume.
     let mount = at
         .mountpoint
@@ -363,12 +363,7 @@ fn replace(
     Ok(())
 }
 
-fn set(
-    id: String,
-    mut words: Vec<String>,
-    volume: Option<PathBuf>,
-    output: &Output,
-) -> Result<(), Failure> {
+fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let is_mount = |word: &String| {
         volume_named_by(word).is_some() || !word.contains('=') && Path::new(word).exists()
     };
@@ -407,7 +402,7 @@ fn set(
 
 /// Resolves a relative backend path against the caller's working directory, which differs from the
 /// daemon's, and adds the ID that `--id` gives.
-fn absolute(address: &str, id: Option<&BackendId>) -> Result<String, Failure> {
+fn absolute(address: &str, id: Option<&BackendId>) -> Result<String> {
     let url = BackendSpec::absolute_url(address).map_err(usage)?;
     let Some(id) = id else { return Ok(url) };
     match BackendSpec::given_id(&url).map_err(usage)? {
@@ -421,12 +416,7 @@ fn absolute(address: &str, id: Option<&BackendId>) -> Result<String, Failure> {
     }
 }
 
-fn add(
-    address: &str,
-    id: Option<&BackendId>,
-    target: &Target,
-    output: &Output,
-) -> Result<(), Failure> {
+fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) -> Result<()> {
     let request = AddBackend { url: absolute(address, id)? };
     confirm_plaintext(target.volume(), [&request.url])?;
     ensure_keys_of(target, [&request.url], output)?;
@@ -464,7 +454,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
     }
 }
 
-fn note_safety_warnings(target: &Target, output: &Output) -> Result<(), Failure> {
+fn note_safety_warnings(target: &Target, output: &Output) -> Result<()> {
     let status = target.call(&GetStatus {}, output)?;
     for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {
         output.note(&format!("warning: {warning}"));

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::backends::{BackendSpec, DriveLogin, ErrorKind};
 use crate::cli::output::Output;
-use crate::protocol::failure::{Failure, failed, usage};
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::path::parse_path;
 
 const STEPS: &str = "\
@@ -23,7 +23,7 @@ struct SignedIn {
     config: PathBuf,
 }
 
-pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Result<()> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let login = DriveLogin::of(&spec).map_err(usage)?;
     let client = match client {
@@ -48,7 +48,7 @@ pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Resu
     Ok(())
 }
 
-fn ask_for_client() -> Result<PathBuf, Failure> {
+fn ask_for_client() -> Result<PathBuf> {
     if !std::io::stdin().is_terminal() {
         return Err(usage(format!(
             "no OAuth client was given\n{STEPS}\nhint: pass its file with --client"

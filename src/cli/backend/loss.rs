@@ -11,14 +11,14 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::pins::text::{copies, files};
 use crate::cli::table::Table;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::backend::heal::{self, HealEstimate, LossReport, LossTally};
 use crate::protocol::operations::pins::BackendTotals;
 use crate::protocol::operations::status::report::ListBackends;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::{BackendId, ByteSize, grouped, printable};
 
-pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<(), Failure> {
+pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<()> {
     let mut ids = args.backends;
     let mount = match ids.last() {
         Some(word) if names_volume(word, args.volume.as_ref(), output)? => ids.pop(),
@@ -34,7 +34,7 @@ pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<(), Failur
 }
 
 /// Returns whether the last argument names the volume. A backend with that id takes precedence.
-fn names_volume(word: &str, volume: Option<&PathBuf>, output: &Output) -> Result<bool, Failure> {
+fn names_volume(word: &str, volume: Option<&PathBuf>, output: &Output) -> Result<bool> {
     if word.parse::<BackendId>().is_err() {
         return Ok(Path::new(word).exists());
     }

@@ -8,10 +8,10 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::pins::select::resolve_scope;
 use crate::cli::pins::text::copies;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::backend::migration::{
     self, MigrationReport, RebalanceReport, plain_reason,
 };
+use crate::types::error::Result;
 use crate::types::{ByteSize, counted};
 
 /// Words the state of a move as a sentence.
@@ -71,7 +71,7 @@ fn note_unmoved(report: &MigrationReport, output: &Output) {
     }
 }
 
-pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<(), Failure> {
+pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
     let (target, path) = match (args.path, args.mountpoint) {
         // An explicit --path keeps the job's scope even at the root, so --stop finds that job.
         (Some(path), mount) => {

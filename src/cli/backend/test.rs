@@ -7,10 +7,10 @@ use crate::admin::backend::self_test::self_test;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::backend::membership::{BackendTestReport, TestBackend};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::types::BackendId;
+use crate::types::error::{Result, usage};
 use crate::volume::lookup::unknown_backend;
 
 pub(super) fn test(
@@ -18,7 +18,7 @@ pub(super) fn test(
     make: bool,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let report = match test_by_id(backend, make, volume, output)? {
         Some(report) => report,
         None => self_test(backend, make)?,
@@ -41,7 +41,7 @@ fn test_by_id(
     make: bool,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<Option<BackendTestReport>, Failure> {
+) -> Result<Option<BackendTestReport>> {
     if word.parse::<BackendId>().is_err() {
         return Ok(None);
     }

@@ -14,8 +14,8 @@ use crate::archive::backup::retention::{Retention, parse_within};
 use crate::archive::backup::{Compression, Location};
 use crate::backends::encryption::passphrase::starts_with_comment;
 use crate::cli::output::Output;
-use crate::protocol::failure::{Failure, usage};
 use crate::types::ByteSize;
+use crate::types::error::{Result, usage};
 
 pub(crate) const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
 
@@ -308,11 +308,11 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(super) fn location(&self) -> Result<Location, Failure> {
+    pub(super) fn location(&self) -> Result<Location> {
         Ok(Location::parse(&self.from)?)
     }
 
-    pub(super) fn open(&self) -> Result<Repository, Failure> {
+    pub(super) fn open(&self) -> Result<Repository> {
         Ok(Repository::open(&self.location()?, &self.keys.read()?, Access::Read)?)
     }
 }
@@ -336,7 +336,7 @@ pub(super) struct KeyArguments {
 }
 
 impl KeyArguments {
-    pub fn read(&self) -> Result<Credentials, Failure> {
+    pub fn read(&self) -> Result<Credentials> {
         let (identity, passphrase) = (self.identity.as_deref(), self.passphrase_file.as_deref());
         let mut credentials = Credentials::read(&self.encrypt_to, identity, passphrase)?;
         if credentials.is_empty() {
@@ -361,7 +361,7 @@ pub(super) fn path_in_backup(path: &Path) -> Vec<u8> {
     parts.collect::<PathBuf>().into_os_string().into_vec()
 }
 
-fn parse_keep(text: &str) -> Result<u32, String> {
+fn parse_keep(text: &str) -> Result<u32> {
     let count = text.trim().parse().ok().filter(|count| *count > 0);
-    count.ok_or_else(|| "expected a whole number of at least 1".to_owned())
+    count.ok_or_else(|| usage("expected a whole number of at least 1"))
 }

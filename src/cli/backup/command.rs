@@ -23,7 +23,6 @@ use crate::cli::client::{Target, mounts, termination_flag};
 use crate::cli::key::plaintext::warn_of_plaintext_backup;
 use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::backup::{
     BackupChange, BackupRecord, ChangedBackup, CreateBackup,
@@ -32,6 +31,7 @@ use crate::protocol::operations::pins::{ReplicatePins, What};
 use crate::protocol::operations::quota::SetQuota;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{counted, printable, printable_path};
 use crate::volume::identity::Identity;
 use crate::volume::lookup::unknown_backend;
@@ -52,7 +52,7 @@ struct RenewedLocks<'t> {
 fn with_progress<T>(
     output: &Output,
     work: impl FnOnce(Progress<'_>) -> Result<T, BackupError>,
-) -> Result<T, Failure> {
+) -> Result<T> {
     let (mut display, mut steps) = (output.progress(), 0u64);
     Ok(work(&mut |what, done, total| {
         if steps.is_multiple_of(PROGRESS_EVERY) {
@@ -81,7 +81,7 @@ fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
     mounted.chain(named.map(|one| one.volume().to_owned()))
 }
 
-fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Location::parse(from)?;
     let named = match volume {
         None => Target::of_volume(None).ok(),
@@ -94,11 +94,11 @@ fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Re
         match locks::stop(&target) {
             Ok(had_lock) if had_lock || was_known => {}
             Ok(_) => {
-                return Err(Failure::new(ErrorCode::NotFound, format!("{target} has no lock")));
+                return Err(not_found(format!("{target} has no lock")));
             }
             // The target may be gone for good.
             Err(error) if was_known => output.note(&format!("warning: {error}")),
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
         let sentence =
             format!("The locks of {target} are not renewed until the next backup with lock=.");
@@ -118,7 +118,7 @@ fn drill_backups(
     at: Option<&str>,
     scratch: &Path,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let target = arguments.open()?;
     let mut manifests = if at.is_none() { target.newest_of_each()? } else { Vec::new() };
     if manifests.is_empty() {
@@ -154,7 +154,7 @@ fn drill_backups(
     outcome
 }
 
-fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
+fn create(arguments: Create, output: &Output) -> Result<()> {
     let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
     let (target, credentials) = (Location::parse(&arguments.to)?, arguments.keys.read()?);
     Location::refuse_encrypt_setting(&arguments.to, !credentials.is_empty())?;
@@ -185,7 +185,7 @@ fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     output.lines(&created, &text::created(&created, &request.target));
     warn_of_shared_disk(&request.target, &volume, output);
     if created.unreadable.count > 0 {
-        return Err(Failure::new(
+        return Err(Error::new(
             ErrorCode::Damaged,
             format!(
                 "the backup is incomplete: {} could not be read from the volume\nhint: check \
@@ -197,12 +197,7 @@ fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-fn files(
-    target: &Repository,
-    at: Option<&str>,
-    path: &[u8],
-    output: &Output,
-) -> Result<(), Failure> {
+fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
     let mut browser = Browser::open(target)?;
     let (mut walk, mut damaged) = (Walk::new(path, browser.find(&target.select(at)?, path)?), 0);
     while let Some(visit) = walk.step(&mut browser)? {
@@ -220,33 +215,33 @@ fn files(
     }
     if damaged > 0 {
         let text = format!("{} damaged", counted(damaged, "directory is", "directories are"));
-        return Err(Failure::new(ErrorCode::Damaged, text));
+        return Err(Error::new(ErrorCode::Damaged, text));
     }
     Ok(())
 }
 
 /// Returns the volume whose mount contains a path, which need not exist.
-fn volume_of(path: &Path) -> Result<Option<Target>, Failure> {
+fn volume_of(path: &Path) -> Result<Option<Target>> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let found = existing.map(|path| Target::try_of_path(&path)).transpose()?.flatten();
     Ok(found.map(|(volume, _)| volume))
 }
 
 /// Checks, before anything is restored, that the destination's volume has the backend `id`.
-fn check_backend(volume: Option<&Target>, id: &str, output: &Output) -> Result<(), Failure> {
+fn check_backend(volume: Option<&Target>, id: &str, output: &Output) -> Result<()> {
     let volume = volume.ok_or_else(|| usage("--backend needs a destination in a Cairn mount"))?;
     let backends = volume.call(&ListBackends {}, output)?;
     let ids = || backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local");
     if ids().any(|known| known == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
 }
 
-fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<(), Failure> {
+fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
     let (volume, path) = Target::of_path(&directory.canonicalize().map_err(failed)?)?;
     volume.call(&SetQuota { path, bytes, inodes }, output).map(drop)
 }
 
-fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
+fn restore(arguments: Restore, output: &Output) -> Result<()> {
     check_time_zone(arguments.at.as_deref())?;
     let target = arguments.target.open()?;
     let manifest = target.select(arguments.at.as_deref())?;
@@ -283,10 +278,10 @@ fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
     restore_outcome(&restored)
 }
 
-fn restore_outcome(restored: &Restored) -> Result<(), Failure> {
+fn restore_outcome(restored: &Restored) -> Result<()> {
     let paths = |count| counted(count, "path", "paths");
     if restored.damaged.count > 0 {
-        return Err(Failure::new(
+        return Err(Error::new(
             ErrorCode::Damaged,
             format!(
                 "the backup cannot supply {}; everything else was restored\nhint: `cairn backup \
@@ -306,7 +301,7 @@ fn change(
     state: BackupChange,
     output: &Output,
     apply: impl FnOnce(&Repository, &str) -> Result<(), BackupError>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let id = backup.id.trim();
     apply(&backup.target.open()?, id)?;
     let sentence = format!("Backup {} is {}.", printable(id), state.as_str());
@@ -314,7 +309,7 @@ fn change(
     Ok(())
 }
 
-pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
+pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
     match verb {
         BackupVerb::Create(arguments) => create(arguments, output),
         BackupVerb::Ls(target) => {
@@ -341,7 +336,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
                 "`cairn backup create` stores again whatever the volume still has, and `cairn \
                  backup prune` then removes the damaged parts"
             };
-            Err(Failure::new(ErrorCode::Damaged, format!("the target is damaged\nhint: {hint}")))
+            Err(Error::new(ErrorCode::Damaged, format!("the target is damaged\nhint: {hint}")))
         }
         BackupVerb::Restore(arguments) => restore(arguments, output),
         BackupVerb::Prune(arguments) => {

@@ -15,9 +15,9 @@ use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, shown};
 use crate::config::MountConfig;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend};
 use crate::runtime::Worker;
+use crate::types::error::{Result, failed, not_found, usage};
 use crate::types::{ByteSize, counted};
 
 #[derive(Debug, Args)]
@@ -46,7 +46,7 @@ pub(in crate::cli) struct ExportArguments {
     volume: Option<PathBuf>,
 }
 
-pub(in crate::cli) fn export(arguments: ExportArguments, output: &Output) -> Result<(), Failure> {
+pub(in crate::cli) fn export(arguments: ExportArguments, output: &Output) -> Result<()> {
     let ExportArguments { path, output: file, car_version, metadata, pieces, piece_size, volume } =
         arguments;
     match (pieces, file) {
@@ -65,8 +65,8 @@ fn export_pieces(
     piece_size: u64,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
-    check_piece_size(piece_size).map_err(|text| Failure::new(ErrorCode::Usage, text))?;
+) -> Result<()> {
+    check_piece_size(piece_size).map_err(usage)?;
     let (target, inner) = Target::of_path_in(path, volume)?;
     match std::fs::create_dir(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
@@ -75,8 +75,10 @@ fn export_pieces(
         _ => {}
     }
     if dir.read_dir().map_err(|e| failure(dir, e))?.next().is_some() {
-        let text = format!("{} is not empty; give --pieces a new or empty directory", shown(dir));
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(format!(
+            "{} is not empty; give --pieces a new or empty directory",
+            shown(dir)
+        )));
     }
     let opened = File::open(dir).map_err(|e| failure(dir, e))?;
     let done =
@@ -102,7 +104,7 @@ fn export_car(
     metadata: bool,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let (target, inner) = Target::of_path_in(path, volume)?;
     let export = |fd| {
         let exported = target.call(&Export { path: inner, fd, version, metadata }, output)?;
@@ -155,8 +157,8 @@ pub(in crate::cli) fn describe_backend_export(
 /// print, if any.
 pub(in crate::cli) fn export_to<T>(
     file: &Path,
-    export: impl FnOnce(i32) -> Result<T, Failure>,
-) -> Result<Option<T>, Failure> {
+    export: impl FnOnce(i32) -> Result<T>,
+) -> Result<Option<T>> {
     if file == Path::new("-") {
         // Standard output carries the archive, so no summary is printed.
         return to_stdout(export).map(|()| None);
@@ -174,10 +176,9 @@ pub(in crate::cli) fn export_to<T>(
         _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
     };
     let out = out.map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => Failure::new(
-            ErrorCode::NotFound,
-            format!("cannot write {}: its directory does not exist", shown(file)),
-        ),
+        std::io::ErrorKind::NotFound => {
+            not_found(format!("cannot write {}: its directory does not exist", shown(file)))
+        }
         _ => failure(&temporary, error),
     })?;
     match export(out.as_raw_fd()) {
@@ -194,10 +195,10 @@ pub(in crate::cli) fn export_to<T>(
 
 /// Exports to standard output through a pipe. The daemon reopens the descriptors it is given, which
 /// would lose the file offset of a redirected stream (`>> all.car`).
-fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T, Failure>) -> Result<(), Failure> {
+fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T>) -> Result<()> {
     if std::io::stdout().is_terminal() {
         let text = "cannot write an archive to a terminal; use -o FILE or a pipe";
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(usage(text));
     }
     let (mut from, to) = std::io::pipe().map_err(failed)?;
     let copy = Worker::new("cairn-stdout").spawn(move || {

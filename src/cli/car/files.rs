@@ -4,23 +4,23 @@ use std::path::{Path, PathBuf};
 
 use crate::archive::ArchiveError;
 use crate::cli::output::shown;
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::types::error::{Error, ErrorCode, Result, not_found};
 
 const SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
 
-pub(super) fn failure(path: &Path, error: std::io::Error) -> Failure {
+pub(super) fn failure(path: &Path, error: std::io::Error) -> Error {
     let missing = error.kind() == std::io::ErrorKind::NotFound;
     let code = if missing { ErrorCode::NotFound } else { ErrorCode::Failed };
-    Failure::new(code, format!("{}: {error}", path.display()))
+    Error::new(code, format!("{}: {error}", path.display()))
 }
 
-pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> Failure {
+pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> Error {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
-    Failure::new(code, format!("{}: {error}", path.display()))
+    Error::new(code, format!("{}: {error}", path.display()))
 }
 
 /// Replaces each directory by the archives directly in it.
-pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
+pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
     let mut archives = Vec::new();
     for path in arguments {
         if !path.is_dir() {
@@ -37,8 +37,10 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, Failure
             }
         }
         if found.is_empty() {
-            let text = format!("{} has no files named *.car, *.car.zst or *.car.gz", shown(path));
-            return Err(Failure::new(ErrorCode::NotFound, text));
+            return Err(not_found(format!(
+                "{} has no files named *.car, *.car.zst or *.car.gz",
+                shown(path)
+            )));
         }
         found.sort();
         archives.extend(found);

@@ -10,10 +10,10 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::files::{archives_in, failure};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, print_stderr, shown};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::Import;
 use crate::runtime::Worker;
 use crate::types::counted;
+use crate::types::error::{Result, failed, usage};
 
 #[derive(Debug, Args)]
 #[command(
@@ -36,7 +36,7 @@ pub(in crate::cli) struct ImportArguments {
     volume: Option<PathBuf>,
 }
 
-fn open(file: &Path) -> Result<OwnedFd, Failure> {
+fn open(file: &Path) -> Result<OwnedFd> {
     if file != Path::new("-") {
         return Ok(File::open(file).map_err(|e| failure(file, e))?.into());
     }
@@ -54,7 +54,7 @@ fn open(file: &Path) -> Result<OwnedFd, Failure> {
     Ok(from.into())
 }
 
-pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<(), Failure> {
+pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<()> {
     let ImportArguments { files, dest, root: roots, as_car, volume } = arguments;
     let (target, path) = Target::of_path_in(&dest, volume)?;
     let files = archives_in(&files)?;
@@ -66,7 +66,7 @@ pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Res
     }
     let inputs = files.iter().map(|file| open(file)).collect::<Result<Vec<_>, _>>()?;
     let mut fds = inputs.iter().map(AsRawFd::as_raw_fd);
-    let fd = fds.next().ok_or_else(|| Failure::new(ErrorCode::Usage, "name an archive"))?;
+    let fd = fds.next().ok_or_else(|| usage("name an archive"))?;
     let summary =
         target.call(&Import { path, fd, more_fds: fds.collect(), roots, as_car }, output)?;
     let nodes = counted(summary.nodes, "file or directory", "files and directories");

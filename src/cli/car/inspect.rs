@@ -11,15 +11,15 @@ use super::files::{archive_failure, archives_in, failure};
 use crate::archive::{Allowance, Archive, Decompressed, Rereadable, Roots, Scanner};
 use crate::cli::output::{Output, Progress};
 use crate::content::car::CarReader;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::types::counted;
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::cid::parse_cid;
 
 /// Size in bytes above which a listing spills to a temporary file.
 const LISTING_IN_MEMORY: usize = 16 << 20;
 
-fn open(file: &Path) -> Result<Box<dyn Read>, Failure> {
+fn open(file: &Path) -> Result<Box<dyn Read>> {
     if file == Path::new("-") {
         return Ok(Box::new(std::io::stdin()));
     }
@@ -87,7 +87,7 @@ impl Read for Measured {
 
 /// Lists the archive's sections. The listing is spooled to a temporary file because it can exceed
 /// memory, and a damaged archive must not print a partial listing.
-fn list(file: &Path, output: &Output) -> Result<(), Failure> {
+fn list(file: &Path, output: &Output) -> Result<()> {
     let damaged = |error| archive_failure(file, &Decompressed::classify(error, 0).into());
     let input = Decompressed::open(open(file)?).map_err(|e| failure(file, e))?;
     let mut reader = CarReader::new(input).map_err(damaged)?.with_padding();
@@ -122,9 +122,9 @@ fn list(file: &Path, output: &Output) -> Result<(), Failure> {
     }
 }
 
-fn verify(arguments: &[PathBuf], roots: &[String], output: &Output) -> Result<(), Failure> {
+fn verify(arguments: &[PathBuf], roots: &[String], output: &Output) -> Result<()> {
     let roots: Result<Vec<_>, _> = roots.iter().map(|text| parse_cid(text)).collect();
-    let roots = roots.map_err(|text| Failure::new(ErrorCode::Usage, text))?;
+    let roots = roots.map_err(usage)?;
     let (files, spool) = (archives_in(arguments)?, tempfile::tempdir().map_err(failed)?);
     let mut scanner = Scanner::new(spool.path(), &Allowance::default());
     for file in &files {
@@ -159,7 +159,7 @@ fn verify(arguments: &[PathBuf], roots: &[String], output: &Output) -> Result<()
     Ok(())
 }
 
-pub(in crate::cli) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
+pub(in crate::cli) fn car(verb: &CarVerb, output: &Output) -> Result<()> {
     match verb {
         CarVerb::Ls { file } => list(file, output),
         CarVerb::Verify { files, root } => verify(files, root, output),

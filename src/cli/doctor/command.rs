@@ -13,12 +13,12 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::config::Settings;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::status::cluster::{ClusterRole, GetCluster};
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::replication::newest_local_head;
 use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{ErrorCode, Result, failed};
 use crate::types::{Suggestion, Timestamp, counted};
 use crate::volume::file_names::printable_once;
 use crate::volume::identity::Lock;
@@ -40,7 +40,7 @@ struct Report {
     checks: Vec<Finding>,
 }
 
-pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<(), Failure> {
+pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     let MountOrVolume { mountpoint, volume } = arguments.target;
     let from_environment = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
     let named = volume.clone().or(mountpoint.clone()).or(from_environment.map(PathBuf::from));

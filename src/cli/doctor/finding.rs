@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use crate::types::error::failed;
 use crate::types::name_volume;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -53,9 +54,8 @@ impl Check<'_> {
 
     /// Reports a problem from an error message, which may end with a `hint:` line.
     pub fn error(self, error: impl std::fmt::Display, default_fix: &str) -> Finding {
-        let text = error.to_string();
-        let (detail, fix) = text.split_once("\nhint: ").unwrap_or((&text, default_fix));
-        self.problem(detail, fix)
+        let error = failed(error.to_string());
+        self.problem(error.problem(), error.hint().unwrap_or(default_fix))
     }
 
     fn finding(self, outcome: Outcome, detail: String, fix: Option<String>) -> Finding {

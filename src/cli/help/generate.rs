@@ -6,7 +6,7 @@ use clap_complete::Shell;
 use serde::Serialize;
 
 use crate::cli::output::Output;
-use crate::protocol::failure::{Failure, failed};
+use crate::types::error::{Result, failed};
 use crate::types::version::{COMMIT, VERSION, VERSION_AND_COMMIT};
 
 /// The output of `cairn version`.
@@ -21,7 +21,7 @@ pub(crate) fn version(output: &Output) {
     output.lines(&version, &[format!("cairn {VERSION_AND_COMMIT}")]);
 }
 
-pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<(), Failure> {
+pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir).map_err(failed)?;
     clap_mangen::generate_to(command, dir).map_err(failed)
 }

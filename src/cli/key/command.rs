@@ -19,8 +19,8 @@ use crate::cli::output::{Output, line, print_stderr, shown};
 use crate::cli::table::Table;
 use crate::config::Settings;
 use crate::daemon::has_joined;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::backend::keys::{EncryptedBackend, ListEncrypted, SyncKeys};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{Timestamp, printable};
 use crate::volume::backend::keys::{self, key_failure};
 
@@ -134,7 +134,7 @@ struct KeyCommand<'o> {
     output: &'o Output,
 }
 
-pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Target::of_volume(volume)?;
     let mut specs = Settings::load(target.volume()).map_err(usage)?.config.backends;
     specs.retain(BackendSpec::is_encrypted);
@@ -163,11 +163,11 @@ pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Re
 }
 
 impl KeyCommand<'_> {
-    fn keyring(&self) -> Result<Keyring, Failure> {
+    fn keyring(&self) -> Result<Keyring> {
         self.keys.load().and_then(|keyring| keyring.ok_or_else(no_keys)).map_err(key_failure)
     }
 
-    fn edit(&self, edit: KeyEdit) -> Result<(), Failure> {
+    fn edit(&self, edit: KeyEdit) -> Result<()> {
         self.keyring()?;
         edit_keys(&self.target, edit, self.output)
     }
@@ -183,7 +183,7 @@ impl KeyCommand<'_> {
         remembered_states(self.target.volume(), &self.specs)
     }
 
-    fn print(&self, done: Option<String>, backends: &[EncryptedBackend]) -> Result<(), Failure> {
+    fn print(&self, done: Option<String>, backends: &[EncryptedBackend]) -> Result<()> {
         let keyring = self.keyring()?;
         let (epoch, post_quantum) = (keyring.epoch(), keyring.post_quantum);
         let listing = Listing {
@@ -230,17 +230,15 @@ impl KeyCommand<'_> {
     }
 
     /// Stores the keyring on the backends. `change` says what was done to it.
-    fn sync(&self, change: Option<String>, wait: bool) -> Result<(), Failure> {
+    fn sync(&self, change: Option<String>, wait: bool) -> Result<()> {
         self.keyring()?;
         if self.specs.is_empty() {
             return self.print(change, &[]);
         }
         let synced = self.target.call(&SyncKeys { wait, change: change.clone() }, self.output);
-        let backends = synced.map_err(|Failure { code, message }| {
-            let hint =
-                "the keyring is saved in the volume, but not on the backends; run `cairn key sync`";
-            Failure::new(code, format!("{message}\nhint: {hint}"))
-        })?;
+        let hint =
+            "the keyring is saved in the volume, but not on the backends; run `cairn key sync`";
+        let backends = synced.map_err(|error| error.with_hint(hint))?;
         self.print(change, &backends)?;
         let problem = |backend: &EncryptedBackend| {
             match (&backend.error, backend.encryption) {
@@ -261,10 +259,10 @@ impl KeyCommand<'_> {
             "{}\nhint: a mount keeps trying; so does `cairn key sync`",
             problems.join("; ")
         );
-        Err(Failure::new(ErrorCode::Degraded, text))
+        Err(Error::new(ErrorCode::Degraded, text))
     }
 
-    fn add(&self, request: &AddKey) -> Result<(), Failure> {
+    fn add(&self, request: &AddKey) -> Result<()> {
         let existing = self.keys.load().map_err(key_failure)?;
         match &existing {
             None => refuse_second_keyring(self.target.volume())?,
@@ -298,7 +296,7 @@ impl KeyCommand<'_> {
         self.sync(added, false)
     }
 
-    fn export(&self, file: &Path) -> Result<(), Failure> {
+    fn export(&self, file: &Path) -> Result<()> {
         let keyring = self.keyring()?;
         let text = keyring
             .export(keyring.post_quantum || self.specs.iter().any(|spec| is_public(&spec.url)));
@@ -326,7 +324,7 @@ impl KeyCommand<'_> {
         from: Option<&str>,
         trust: Option<&str>,
         options: &UnlockOptions,
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         let named = from.map(|url| BackendSpec::parse(url, &[])).transpose().map_err(usage)?;
         let (mut unlocked, mut refusal) = (false, None);
         for spec in named.map_or_else(|| self.specs.clone(), |spec| vec![spec]) {
@@ -354,7 +352,7 @@ impl KeyCommand<'_> {
         }
         match refusal {
             Some((id, failure)) => {
-                Err(Failure::new(failure.code, format!("backend \"{id}\": {}", failure.message)))
+                Err(Error::new(failure.code, format!("backend \"{id}\": {}", failure)))
             }
             None if unlocked => {
                 self.output.note("a mount uses the keys at its next probe, or after `cairn heal`");
@@ -363,7 +361,7 @@ impl KeyCommand<'_> {
                     &remembered_states(self.target.volume(), &self.specs),
                 )
             }
-            None => Err(Failure::new(ErrorCode::NotFound, "no reachable backend has a key file")),
+            None => Err(not_found("no reachable backend has a key file")),
         }
     }
 }

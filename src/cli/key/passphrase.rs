@@ -9,9 +9,9 @@ use clap::Args;
 use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::passphrase::Passphrase;
 use crate::cli::output::print_stderr;
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::SecretSource;
 use crate::types::Secret;
+use crate::types::error::{Result, failed, usage};
 
 const HEADING: &str = "Encryption";
 /// A typed passphrase with fewer characters gets a warning.
@@ -32,7 +32,7 @@ pub(crate) struct PassphraseOptions {
 }
 
 /// Returns `None` without a terminal, or if the answer is empty.
-fn prompt(text: &str) -> Result<Option<Passphrase>, Failure> {
+fn prompt(text: &str) -> Result<Option<Passphrase>> {
     if !std::io::stdin().is_terminal() {
         return Ok(None);
     }
@@ -42,7 +42,7 @@ fn prompt(text: &str) -> Result<Option<Passphrase>, Failure> {
 }
 
 impl PassphraseOptions {
-    fn configured(&self) -> Result<Option<Passphrase>, Failure> {
+    fn configured(&self) -> Result<Option<Passphrase>> {
         let source = self.passphrase_file.clone().map(SecretSource::File);
         let source = source.or_else(|| self.passphrase_command.clone().map(SecretSource::Command));
         let read = |source| Passphrase::read(&source).map(Some);
@@ -50,7 +50,7 @@ impl PassphraseOptions {
     }
 
     /// Returns the passphrase for a new slot. A prompt asks twice.
-    pub fn new_passphrase(&self) -> Result<Secret, Failure> {
+    pub fn new_passphrase(&self) -> Result<Secret> {
         if let Some(passphrase) = self.configured()? {
             return passphrase.for_new_key().map_err(usage);
         }
@@ -87,7 +87,7 @@ pub(crate) struct UnlockOptions {
 
 impl UnlockOptions {
     /// Returns the credential, if the user has one. Prompts at most once.
-    pub fn credential(&self) -> Result<Option<Credential>, Failure> {
+    pub fn credential(&self) -> Result<Option<Credential>> {
         if let Some(answer) = self.answer.get() {
             return Ok(answer.clone());
         }

@@ -6,7 +6,7 @@ use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
 use crate::backends::{BackendSpec, plaintext_warning};
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
 use crate::config::Settings;
-use crate::protocol::failure::{Failure, failed};
+use crate::types::error::{Result, failed};
 
 /// Returns the backends of a volume. The command itself reports a file that cannot be read.
 fn backends_of(dir: &Path) -> Vec<BackendSpec> {
@@ -29,7 +29,7 @@ fn plaintext_warnings<'u>(dir: &Path, urls: impl IntoIterator<Item = &'u String>
 pub(crate) fn confirm_plaintext<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     for warning in plaintext_warnings(dir, urls).into_iter().filter(|_| is_interactive()) {
         print_stderr(format_args!("cairn: warning: {warning}"));
         if !ask("Store plaintext there?").map_err(failed)? {
@@ -42,7 +42,7 @@ pub(crate) fn confirm_plaintext<'u>(
 }
 
 /// Like [`confirm_plaintext`], and prints the warnings elsewhere.
-pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<(), Failure> {
+pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<()> {
     for warning in plaintext_warnings(dir, urls).into_iter().filter(|_| !is_interactive()) {
         print_stderr(format_args!("cairn: warning: {warning}"));
     }

@@ -10,9 +10,9 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, print_stderr, shell_word};
 use crate::config::Settings;
 use crate::daemon::has_joined;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::backend::keys::EditKeys;
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 use crate::volume::backend::keys::{key_failure, key_files};
 use crate::volume::create::prepare_folder;
 use crate::volume::identity::Identity;
@@ -28,7 +28,7 @@ pub(super) fn print_recovery_key(key: &Secret) {
 }
 
 /// Fails if the volume has lost its keyring, which a new one would not replace.
-pub(super) fn refuse_second_keyring(dir: &Path) -> Result<(), Failure> {
+pub(super) fn refuse_second_keyring(dir: &Path) -> Result<()> {
     let config = Settings::load(dir).map_err(usage)?;
     let may_have_keys = |spec: &&BackendSpec| !key_files(spec).is_ok_and(|files| files.is_empty());
     match config.backends.iter().filter(|spec| spec.is_encrypted()).find(may_have_keys) {
@@ -41,7 +41,7 @@ pub(super) fn refuse_second_keyring(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Changes the keyring on the writer, which in a cluster is the leader.
-pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Result<(), Failure> {
+pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Result<()> {
     let dir = target.volume();
     let config = Settings::load(dir).map_err(usage)?;
     if !has_joined(dir) && !config.backends.iter().any(BackendSpec::is_encrypted) {
@@ -56,10 +56,7 @@ pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Resu
 }
 
 /// Returns the edit that creates a keyring with a recovery key and `slot`, and that key.
-pub(super) fn first_keys(
-    post_quantum: bool,
-    slot: Option<NewSlot>,
-) -> Result<(KeyEdit, Secret), Failure> {
+pub(super) fn first_keys(post_quantum: bool, slot: Option<NewSlot>) -> Result<(KeyEdit, Secret)> {
     let (recovery, key) = NewSlot::recovery("", post_quantum).map_err(key_failure)?;
     let slots = std::iter::once(recovery).chain(slot).collect();
     Ok((KeyEdit::Create { post_quantum, slots }, key))
@@ -70,7 +67,7 @@ pub(crate) fn ensure_keys_of<'u>(
     target: &Target,
     urls: impl IntoIterator<Item = &'u String>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     create_if_needed(target.volume(), urls, |edit| edit_keys(target, edit, output))
 }
 
@@ -79,15 +76,15 @@ pub(crate) fn ensure_keys_of<'u>(
 pub(crate) fn ensure_keys<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     create_if_needed(dir, urls, |edit| KeyStore::of_volume(dir).apply(&edit).map_err(key_failure))
 }
 
 fn create_if_needed<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
-    apply: impl FnOnce(KeyEdit) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    apply: impl FnOnce(KeyEdit) -> Result<()>,
+) -> Result<()> {
     // The command itself reports an invalid URL.
     let specs = urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok());
     let (specs, keys): (Vec<_>, _) =

@@ -7,8 +7,8 @@ use crate::cli::args::mount::Mount;
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{print_stderr, shown};
 use crate::cli::volume::setup::volume_dir;
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::types::Suggestion;
+use crate::types::error::{Error, Result, not_found, usage};
 use crate::volume::identity::Identity;
 use crate::volume::mountpoint::memory::{remember, remembered};
 
@@ -19,7 +19,7 @@ pub(super) struct Choice {
 }
 
 impl Choice {
-    pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self, Failure> {
+    pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self> {
         let chosen = |volume| Ok(Self { volume, is_guest: false });
         let named = request.volume.as_ref().or(options.volume.as_ref());
         let last = remembered(mountpoint);
@@ -73,13 +73,12 @@ impl Choice {
     }
 }
 
-fn missing(mountpoint: &Path, volume: &Path) -> Failure {
-    let text = format!(
+fn missing(mountpoint: &Path, volume: &Path) -> Error {
+    not_found(format!(
         "{} is the mountpoint of the volume {}, which is missing\nhint: if its disk is not mounted, \
          mount it; if it is lost, run {}; to create an empty volume, use -o create",
         shown(mountpoint),
         shown(volume),
         Suggestion::cairn("recover --from URL").on(volume)
-    );
-    Failure::new(ErrorCode::NotFound, text)
+    ))
 }

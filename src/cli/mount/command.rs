@@ -28,13 +28,13 @@ use crate::cli::volume::setup::create_options;
 use crate::config::{Config, LocalChange, Settings};
 use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
 use crate::fuse::MountOptions;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::daemon::Remount;
 use crate::protocol::request::Message;
 use crate::protocol::socket::send;
 use crate::runtime::Shutdown;
 use crate::runtime::Worker;
 use crate::telemetry::{LogFormat, init_logging};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::mountpoint::hidden::HiddenFiles;
@@ -56,16 +56,12 @@ struct Mounted {
     volume: String,
 }
 
-fn usage(text: impl Into<String>) -> Failure {
-    Failure::new(ErrorCode::Usage, text)
-}
-
 pub(crate) fn mount(
     request: &Mount,
     level: Option<&str>,
     format: Option<LogFormat>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     if request.foreground {
         super::allocator::reexec_with_settings();
     }
@@ -75,7 +71,7 @@ pub(crate) fn mount(
         let text = format!(
             "{} {}\n",
             crate::cli::exit::exit_code(failure.code),
-            one_line(&failure.message)
+            one_line(&failure.to_string())
         );
         if let Err(error) = crate::daemon::tell(ready, &text) {
             print_stderr(format_args!(
@@ -91,7 +87,7 @@ fn mount_with_options(
     level: Option<&str>,
     format: Option<LogFormat>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let options = Options::parse(&request.options)?;
     if options.remount {
         return remount(request, &options);
@@ -148,7 +144,7 @@ fn mount_with_options(
         }
         return Ok(());
     }
-    let config = Settings::load(&dir).map_err(|e| usage(e.to_string()))?;
+    let config = Settings::load(&dir).map_err(usage)?;
     let filter = level.unwrap_or(&config.log.level);
     init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
     if request.ready.is_none() && !mode.read_only {
@@ -169,7 +165,7 @@ fn mount_with_options(
 }
 
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
-pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
+pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
     if crate::backends::overlaps(volume, mountpoint).map_err(failed)? {
         return Err(usage(format!(
             "the volume directory {} and the mountpoint {} lie inside each other; choose separate \
@@ -189,29 +185,24 @@ pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<(), F
     Err(failed(format!("cannot mount on {}: {reason}", mountpoint.display())))
 }
 
-pub(crate) fn missing_volume(dir: &Path) -> Failure {
-    let text = format!(
+pub(crate) fn missing_volume(dir: &Path) -> Error {
+    not_found(format!(
         "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
          run `cairn recover`; to create an empty volume, use the option `create`",
         dir.display()
-    );
-    Failure::new(ErrorCode::NotFound, text)
+    ))
 }
 
 /// Returns the directory of the volume mounted at `mountpoint`.
-pub(crate) fn mounted_volume(mountpoint: &Path) -> Result<PathBuf, Failure> {
+pub(crate) fn mounted_volume(mountpoint: &Path) -> Result<PathBuf> {
     let found = mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint);
-    found.map(|mount| mount.volume).ok_or_else(|| {
-        Failure::new(ErrorCode::NotFound, format!("{} is not a cairn mount", mountpoint.display()))
-    })
+    found
+        .map(|mount| mount.volume)
+        .ok_or_else(|| not_found(format!("{} is not a cairn mount", mountpoint.display())))
 }
 
 /// Mounts an existing volume read-only, in the background.
-pub(crate) fn mount_read_only(
-    volume: PathBuf,
-    mountpoint: PathBuf,
-    output: &Output,
-) -> Result<(), Failure> {
+pub(crate) fn mount_read_only(volume: PathBuf, mountpoint: PathBuf, output: &Output) -> Result<()> {
     let volume = Some(volume);
     let request =
         Mount { mountpoint, volume, read_only: true, must_exist: true, ..Mount::default() };
@@ -219,11 +210,7 @@ pub(crate) fn mount_read_only(
 }
 
 /// Mounts an existing volume in the background, and prints only warnings.
-pub(crate) fn mount_existing(
-    volume: &Path,
-    mountpoint: &Path,
-    output: &Output,
-) -> Result<(), Failure> {
+pub(crate) fn mount_existing(volume: &Path, mountpoint: &Path, output: &Output) -> Result<()> {
     let request = Mount {
         mountpoint: mountpoint.to_owned(),
         volume: Some(volume.to_owned()),
@@ -254,7 +241,7 @@ fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
 
 /// Handles `-o remount`, which changes the kernel's mount flags and the daemon's access-time mode.
 /// It cannot change the mount's policy.
-fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
+fn remount(request: &Mount, options: &Options) -> Result<()> {
     if !options.policy.is_empty() {
         return Err(usage(
             "a remount cannot change policy options such as level= and min=; use `cairn policy \
@@ -290,8 +277,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
                     && start.elapsed() < REMOUNT_TIMEOUT
                     && !pause.wait(Duration::from_millis(20)) => {}
             Err(error) => {
-                let text = format!("{}: remount: {error}", mountpoint.display());
-                return Err(failed(text));
+                return Err(failed(format!("{}: remount: {error}", mountpoint.display())));
             }
         }
     }
@@ -302,7 +288,7 @@ fn prepare(
     dir: &Path,
     (request, options): (&Mount, &Options),
     (sharing, start): (&Sharing, &StartOptions),
-) -> Result<(), Failure> {
+) -> Result<()> {
     if request.ready.is_some() {
         return Ok(());
     }
@@ -321,7 +307,7 @@ fn prepare(
         _ => prepare_shared(dir, (request, options), (sharing, start), prepare_own)?,
     }
     if exists && change != LocalChange::default() {
-        let config = Settings::load(dir).map_err(|e| usage(e.to_string()))?;
+        let config = Settings::load(dir).map_err(usage)?;
         check_local(&change, config.store.role, config.backends.len())?;
         Config::set_local(dir, &change).map_err(failed)?;
     }
@@ -334,7 +320,7 @@ fn prepare_volume(
     request: &Mount,
     local: LocalChange,
     start: &StartOptions,
-) -> Result<(), Failure> {
+) -> Result<()> {
     warn_of_plaintext(dir, &request.backends)?;
     if !Identity::exists(dir) {
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
@@ -344,11 +330,10 @@ fn prepare_volume(
         print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
     }
-    let config = Settings::load(dir).map_err(|e| usage(e.to_string()))?;
+    let config = Settings::load(dir).map_err(usage)?;
     let mut new = Vec::new();
     for url in &request.backends {
-        let spec =
-            crate::backends::BackendSpec::parse(url, &[]).map_err(|e| usage(e.to_string()))?;
+        let spec = crate::backends::BackendSpec::parse(url, &[]).map_err(usage)?;
         match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
             Some(known) if known.url == spec.url || known.unpinned().url == spec.url => {}
             Some(known) => (start.notify)(&format!(
@@ -365,7 +350,7 @@ fn prepare_volume(
     Ok(())
 }
 
-fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
+fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     move |error| failed(format!("cannot {action} {}: {error}", path.display()))
 }
 
@@ -394,7 +379,7 @@ fn spawn(
     request: &Mount,
     level: Option<&str>,
     format: Option<LogFormat>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let log_path = log_file::path_in(dir);
     let log = log_file::open(&log_path).map_err(cannot("open the log", &log_path))?;
     let temporary = std::env::temp_dir();
@@ -469,18 +454,17 @@ fn spawn(
                 "6" => ErrorCode::Damaged,
                 _ => ErrorCode::Failed,
             };
-            return Err(Failure::new(code, message));
+            return Err(Error::new(code, message));
         }
         // The pipe is polled once more after the daemon exits, to receive its last message.
         if let Some(status) = ended {
             if let Err(error) = crate::fuse::clear_dead(mountpoint) {
                 print_stderr(format_args!("cairn: cannot remove the dead mount: {error}"));
             }
-            let text = format!(
+            return Err(failed(format!(
                 "the daemon exited ({status}) before the mount was ready; see {}",
                 log_path.display()
-            );
-            return Err(failed(text));
+            )));
         }
         ended = child.try_wait().map_err(failed)?;
     }

@@ -11,14 +11,14 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::command::{check_mountpoint, missing_volume, mounted_volume};
 use super::options::{Options, split};
 use crate::cli::output::print_stderr;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::volume::identity::Identity;
 
 const USAGE: &str =
     "usage: mount.cairn VOLUME MOUNTPOINT [-sfnvrw] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]";
 
-fn usage(problem: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Usage, format!("{problem}\n{USAGE}"))
+fn usage(problem: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::Usage, format!("{problem}\n{USAGE}"))
 }
 
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
@@ -36,7 +36,7 @@ struct Call {
 impl Call {
     /// Parses as getopt(3) does. An unknown flag is only a warning, which clap cannot express:
     /// a newer mount(8) must not make the boot fail.
-    fn parse(words: &[OsString]) -> Result<Self, Failure> {
+    fn parse(words: &[OsString]) -> Result<Self> {
         let (mut call, mut words) = (Self::default(), words.iter());
         while let Some(word) = words.next() {
             match word.as_bytes() {
@@ -54,7 +54,7 @@ impl Call {
         &mut self,
         mut flags: &[u8],
         words: &mut std::slice::Iter<'_, OsString>,
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         while let [flag, rest @ ..] = flags {
             match flag {
                 b's' => self.sloppy = true,
@@ -78,7 +78,7 @@ impl Call {
         Ok(())
     }
 
-    fn take_value(&mut self, flag: u8, value: &OsStr) -> Result<(), Failure> {
+    fn take_value(&mut self, flag: u8, value: &OsStr) -> Result<()> {
         match flag {
             b'o' => {
                 let list = value.to_str().ok_or_else(|| usage("the options are not UTF-8"))?;
@@ -98,7 +98,7 @@ fn ignore_flag(flag: impl std::fmt::Display) {
 
 /// Enters a mount namespace, given as a process id or a file. The daemon then runs inside it.
 /// The process must have only one thread.
-fn enter_namespace(namespace: &OsStr) -> Result<(), Failure> {
+fn enter_namespace(namespace: &OsStr) -> Result<()> {
     let path = match namespace.to_str().and_then(|text| text.parse::<u32>().ok()) {
         Some(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
         None => namespace.into(),
@@ -117,7 +117,7 @@ fn enter_namespace(namespace: &OsStr) -> Result<(), Failure> {
 
 /// Acts on the helper's flags. Returns the command line that mounts, or `None` if nothing is to
 /// be mounted.
-pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Failure> {
+pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
     let mut call = Call::parse(words)?;
     if call.help {
         return Ok(Some(["cairn", "mount", "--help"].map(OsString::from).to_vec()));
@@ -170,14 +170,14 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Fai
 }
 
 /// Handles `-f` (fake mount): runs only the checks that have no side effects.
-fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<(), Failure> {
+fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()> {
     if options.remount {
         return mounted_volume(mountpoint).map(drop);
     }
     check_mountpoint(volume, mountpoint)?;
     if Identity::exists(volume) {
         Identity::load(volume)?;
-        let invalid = |text: String| Failure::new(ErrorCode::Usage, text);
+        let invalid = |text: String| Error::new(ErrorCode::Usage, text);
         let config = crate::config::Settings::load(volume).map_err(|e| invalid(e.to_string()))?;
         let policy = config.policy().overridden_by(&options.policy.join(","));
         policy.map_err(|e| invalid(e.to_string()))?;
@@ -219,6 +219,8 @@ mod tests {
         ] {
             assert_eq!(Call::parse(&words(line)).unwrap(), expected, "{line}");
         }
-        assert!(Call::parse(&words("v m -N")).unwrap_err().message.contains("-N needs a value"));
+        assert!(
+            Call::parse(&words("v m -N")).unwrap_err().to_string().contains("-N needs a value")
+        );
     }
 }

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::AccessTimes;
+use crate::types::error::{Result, usage};
 
 /// Kernel mount flags, each paired with the option that clears it.
 const KERNEL_FLAGS: [(&str, &str); 8] = [
@@ -64,19 +64,19 @@ fn is_ignored(key: &str) -> bool {
 }
 
 impl Options {
-    pub fn parse(lists: &[String]) -> Result<Self, Failure> {
+    pub fn parse(lists: &[String]) -> Result<Self> {
         let mut options = Self::default();
         for word in lists.iter().flat_map(|list| split(list)) {
-            options.set(word).map_err(|text| Failure::new(ErrorCode::Usage, text))?;
+            options.set(word).map_err(usage)?;
         }
         Ok(options)
     }
 
     /// Applies one option, or returns the reason it is not supported.
-    pub fn set(&mut self, word: &str) -> Result<(), String> {
+    pub fn set(&mut self, word: &str) -> Result<()> {
         // An open quote would hide the options after it, such as `ro`.
         if !word.matches('"').count().is_multiple_of(2) {
-            return Err(format!("the mount option `{word}` has an unclosed quote"));
+            return Err(usage(format!("the mount option `{word}` has an unclosed quote")));
         }
         let (key, value) =
             word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
@@ -92,7 +92,7 @@ impl Options {
             ("volume", Some(dir)) => self.volume = Some(dir.into()),
             ("follow", Some(url)) => self.follow = Some(url.trim_matches('"').to_owned()),
             ("cluster", Some(url)) => self.cluster = Some(url.trim_matches('"').to_owned()),
-            ("role", Some(role)) => self.role = Some(role.parse()?),
+            ("role", Some(role)) => self.role = Some(role.parse().map_err(usage)?),
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
             ("take_over", None) => self.take_over = true,
@@ -103,24 +103,22 @@ impl Options {
             ("allow_other", None) => self.allow_other = Some(true),
             ("passthrough", Some("unverified")) => self.passthrough = true,
             ("passthrough", _) => {
-                return Err(
+                return Err(usage(
                     "passthrough skips verification, so reads can return corrupt data until a \
-                     scrub finds it; use passthrough=unverified to accept this"
-                        .into(),
-                );
+                     scrub finds it; use passthrough=unverified to accept this",
+                ));
             }
             ("strictatime", None) => {
-                return Err(
+                return Err(usage(
                     "`strictatime` is not supported: reads of cached pages do not reach the \
-                     daemon; omit it to get relatime, or use noatime"
-                        .into(),
-                );
+                     daemon; omit it to get relatime, or use noatime",
+                ));
             }
             _ if is_ignored(key) => {}
             _ => {
-                return Err(format!(
+                return Err(usage(format!(
                     "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
-                ));
+                )));
             }
         }
         Ok(())
@@ -140,7 +138,7 @@ impl Options {
 mod tests {
     use super::*;
 
-    fn parse(list: &str) -> Result<Options, Failure> {
+    fn parse(list: &str) -> Result<Options> {
         Options::parse(&[list.into()])
     }
 
@@ -155,8 +153,8 @@ mod tests {
             (options.read_only, options.kernel, options.policy),
             (true, vec!["noatime".to_owned()], vec!["level=ALL".to_owned()])
         );
-        assert!(parse("strictatime").unwrap_err().message.contains("relatime"));
-        assert!(parse("colour=red").unwrap_err().message.contains("wait_on="));
+        assert!(parse("strictatime").unwrap_err().to_string().contains("relatime"));
+        assert!(parse("colour=red").unwrap_err().to_string().contains("wait_on="));
     }
 
     #[test]
@@ -170,6 +168,6 @@ mod tests {
     #[test]
     fn quoted_commas_do_not_split() {
         assert_eq!(parse(r#"comment="a,ro",x-b="c,d",sync"#).unwrap(), parse("sync").unwrap());
-        assert!(parse(r#"comment="a,ro"#).unwrap_err().message.contains("unclosed quote"));
+        assert!(parse(r#"comment="a,ro"#).unwrap_err().to_string().contains("unclosed quote"));
     }
 }

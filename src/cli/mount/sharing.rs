@@ -8,7 +8,7 @@ use crate::cli::key::passphrase::UnlockOptions;
 use crate::config::{LocalChange, LocalRole};
 use crate::daemon::Sharing;
 use crate::daemon::cluster::join::{ClusterOptions, Joining};
-use crate::protocol::failure::{Failure, usage};
+use crate::types::error::{Result, usage};
 use crate::volume::RecoverOptions;
 use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::identity::Identity;
@@ -18,7 +18,7 @@ fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> 
     request.follow.as_ref().or(options.follow.as_ref())
 }
 
-pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing, Failure> {
+pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> {
     let role = request.role.or(options.role);
     match (followed(request, options), request.cluster.as_ref().or(options.cluster.as_ref())) {
         (Some(_), Some(_)) => Err(usage("a mount either follows a backend or joins a cluster")),
@@ -41,8 +41,8 @@ pub(super) fn prepare_shared(
     dir: &Path,
     (request, options): (&Mount, &Options),
     (sharing, start): (&Sharing, &StartOptions),
-    prepare_volume: impl FnOnce(LocalChange) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    prepare_volume: impl FnOnce(LocalChange) -> Result<()>,
+) -> Result<()> {
     let (unlock, local) = (UnlockOptions::default(), request.local.change());
     let ask = || unlock.credential();
     if let Sharing::Cluster(options) = sharing {

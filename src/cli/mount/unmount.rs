@@ -8,11 +8,11 @@ use serde::Serialize;
 use crate::admin::adopt::report::Findings;
 use crate::cli::client::{MountEntry, Target, is_same_directory, mounts, volume_not_found};
 use crate::cli::output::{Output, shown};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::daemon::{Unmount, Unmounted};
 use crate::protocol::request::{Message, decode};
 use crate::protocol::socket::send;
 use crate::runtime::{Shutdown, uses_below};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::printable;
 use crate::volume::identity::{Identity, Lock};
 
@@ -49,7 +49,7 @@ impl UnmountOutcome {
 
 /// Returns the directory of the volume to unmount. As with umount(8), a path below the mountpoint
 /// is refused.
-fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf, Failure> {
+fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf> {
     if let Some(path) = &path {
         let is_root = |path: &Path| {
             Target::try_of_path(path)
@@ -74,7 +74,7 @@ pub(crate) fn umount(
     timeout: Option<Duration>,
     force: bool,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let dir = volume_to_unmount(target, volume)?;
     output.set_volume(&dir);
     // Otherwise this process itself could keep the mount busy.
@@ -92,10 +92,7 @@ pub(crate) fn umount(
         // The daemon is dead: its mount, if any, only needs to be detached.
         let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &dir));
         let Some(dead) = dead else {
-            return Err(Failure::new(
-                ErrorCode::NotFound,
-                format!("the volume {} is not mounted", dir.display()),
-            ));
+            return Err(not_found(format!("the volume {} is not mounted", dir.display())));
         };
         crate::fuse::unmount(&dead.mountpoint, true).map_err(failed)?;
         UnmountOutcome::Detached {
@@ -112,12 +109,12 @@ pub(crate) fn umount(
     Ok(())
 }
 
-fn await_exit(dir: &Path) -> Result<(), Failure> {
+fn await_exit(dir: &Path) -> Result<()> {
     let start = Instant::now();
     let pause = Shutdown::default();
     while Lock::is_held(dir) {
         if start.elapsed() > UMOUNT_DEADLINE || pause.wait(Duration::from_millis(20)) {
-            return Err(Failure::new(
+            return Err(Error::new(
                 ErrorCode::Busy,
                 "the volume is unmounted, but the daemon is still writing; see daemon.log in the \
                  volume",
@@ -128,8 +125,8 @@ fn await_exit(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Unmounts a volume without waiting for its replication. Fails if a program uses the mount.
-pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<(), Failure> {
-    let busy = |text| Failure::new(ErrorCode::Busy, text);
+pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<()> {
+    let busy = |text| Error::new(ErrorCode::Busy, text);
     let is_other = |mount: &MountEntry| {
         mount.mountpoint != mountpoint && is_same_directory(&mount.volume, dir)
     };

@@ -11,8 +11,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::progress::Progress;
-use crate::protocol::failure::Failure;
 use crate::telemetry::repeats::take_repeat_summaries;
+use crate::types::error::Error;
 pub(super) use crate::types::shell_word;
 use crate::types::{name_volume, printable};
 
@@ -94,8 +94,8 @@ impl Output {
     }
 
     /// Like [`Output::advice`], for the message of a failure.
-    pub fn failure(&self, failure: &Failure) -> Failure {
-        Failure::new(failure.code, self.advice(&failure.message))
+    pub fn failure(&self, failure: &Error) -> Error {
+        Error::new(failure.code, self.advice(&failure.to_string()))
     }
 
     pub fn progress(&self) -> Progress {

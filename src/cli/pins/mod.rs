@@ -15,11 +15,11 @@ use self::select::{
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::pins::{
     GetPinStatus, ListPins, MapPins, PinListing, PinStatus, PinsReplicated, PinsUnpinned,
     PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
 };
+use crate::types::error::{Result, usage};
 use crate::types::input::time::parse_time;
 use crate::types::{ByteSize, Timestamp, grouped};
 
@@ -136,7 +136,7 @@ pub(super) enum PinVerb {
     },
 }
 
-pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
+pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
     match verb {
         PinVerb::Ls {
             target,
@@ -215,7 +215,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
 fn resolve_prefix(
     MountOrVolume { mountpoint, volume }: MountOrVolume,
     prefix: Option<&OsString>,
-) -> Result<(Target, Option<What>), Failure> {
+) -> Result<(Target, Option<What>)> {
     let Some(prefix) = prefix else {
         let (target, path) = resolve_scope(mountpoint, volume)?;
         return Ok((target, path.map(What::Path)));
@@ -225,7 +225,7 @@ fn resolve_prefix(
     Ok((target, Some(prefix)))
 }
 
-fn list(target: &Target, request: ListPins, output: &Output) -> Result<(), Failure> {
+fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
     if let (Some(min), Some(max)) = (request.min_size, request.max_size)
         && min > max
     {
@@ -245,7 +245,7 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<(), Failu
     Ok(())
 }
 
-fn status(selection: PinSelection, output: &Output) -> Result<(), Failure> {
+fn status(selection: PinSelection, output: &Output) -> Result<()> {
     let (target, mut all) = resolve_selectors(&selection.of, selection.volume)?;
     // A mount alone asks for the volume's totals; after other selectors it only names the volume.
     all.retain(|selector| !is_root(selector));
@@ -297,8 +297,8 @@ fn add_replicated(total: &mut PinsReplicated, batch: &PinsReplicated) {
     total.there_before = total.there_before.map(|count| count + batch.there_before.unwrap_or(0));
 }
 
-fn parse_time_argument(text: &str) -> Result<Timestamp, String> {
-    crate::cli::args::time::check_time_zone(Some(text)).map_err(|failure| failure.message)?;
+fn parse_time_argument(text: &str) -> Result<Timestamp> {
+    crate::cli::args::time::check_time_zone(Some(text))?;
     parse_time(text, Timestamp::from_system(SystemTime::now()))
 }
 
@@ -309,11 +309,7 @@ fn seconds_since(time: Timestamp) -> u64 {
 
 /// Fetches pages until the limit is reached, the listing ends or [`MAX_SCANNED_ROWS`] rows were
 /// scanned. Each request scans a bounded number of rows, so a page may be empty.
-fn fetch_pages(
-    target: &Target,
-    mut request: ListPins,
-    output: &Output,
-) -> Result<PinListing, Failure> {
+fn fetch_pages(target: &Target, mut request: ListPins, output: &Output) -> Result<PinListing> {
     let (mut pins, mut examined) = (Vec::new(), 0);
     loop {
         let page = target.call(&request, output)?;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::pins::What;
 use crate::protocol::request::Request;
+use crate::types::error::{Result, usage};
 use crate::types::input::cid::is_cid_reference;
 use crate::volume::identity::Identity;
 
@@ -40,7 +40,7 @@ pub(crate) struct RequiredPinSelection {
 pub(crate) fn resolve_scope(
     path: Option<PathBuf>,
     volume: Option<PathBuf>,
-) -> Result<(Target, Option<Vec<u8>>), Failure> {
+) -> Result<(Target, Option<Vec<u8>>)> {
     let Some(path) = path else { return Ok((Target::of_volume(volume)?, None)) };
     let (target, inner) = resolve_path(&path, volume)?;
     Ok((target, Some(inner).filter(|inner| !inner.is_empty())))
@@ -52,7 +52,7 @@ pub(crate) fn is_volume_directory(path: &Path) -> bool {
 }
 
 /// Resolves a path to its volume and its place there. A volume directory stands for the root.
-fn resolve_path(path: &Path, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>), Failure> {
+fn resolve_path(path: &Path, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>)> {
     if is_volume_directory(path) {
         return Ok((Target::of_volume_or_path(Some(path.to_owned()), volume)?, Vec::new()));
     }
@@ -66,7 +66,7 @@ pub(super) fn parse_selector(
     text: &OsString,
     volume: Option<&PathBuf>,
     allow_prefix: bool,
-) -> Result<(Option<Target>, What), Failure> {
+) -> Result<(Option<Target>, What)> {
     let path = Path::new(text);
     if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume.is_some()) {
         return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
@@ -88,7 +88,7 @@ pub(crate) fn is_root(selector: &What) -> bool {
 pub(crate) fn resolve_selectors(
     of: &[OsString],
     volume: Option<PathBuf>,
-) -> Result<(Target, Vec<What>), Failure> {
+) -> Result<(Target, Vec<What>)> {
     let (of, volume) = match of {
         [selectors @ .., last] if !selectors.is_empty() && is_volume_directory(last.as_ref()) => {
             let target = Target::of_volume_or_path(Some(last.into()), volume)?;
@@ -123,7 +123,7 @@ pub(crate) fn resolve_selectors(
 /// refused, because it may be meant to name the volume and would select every file.
 pub(crate) fn resolve_exact_selectors(
     selection: RequiredPinSelection,
-) -> Result<(Target, Vec<What>), Failure> {
+) -> Result<(Target, Vec<What>)> {
     let (target, all) = resolve_selectors(&selection.of, selection.volume)?;
     if all.iter().any(is_root) && !all.iter().all(is_root) {
         return Err(usage(
@@ -162,7 +162,7 @@ pub(crate) fn call_in_batches<R: Request>(
     output: &Output,
     request: impl Fn(Vec<What>) -> R,
     merge: impl Fn(&mut R::Response, R::Response),
-) -> Result<R::Response, Failure> {
+) -> Result<R::Response> {
     let mut batches = batches(selectors).into_iter();
     let mut total = target.call(&request(batches.next().unwrap_or_default()), output)?;
     for batch in batches {

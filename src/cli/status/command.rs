@@ -10,12 +10,12 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::report::{Alarm, GetStatus, VolumeState};
 use crate::protocol::operations::status::safety::{Safety, lag_text};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::replication::{BackendState, MASS_CHANGE};
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
@@ -36,7 +36,7 @@ pub(crate) fn status(
     check: bool,
     verbose: bool,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let status = target.call(&GetStatus {}, output)?;
     if !output.printed_json(&status) {
@@ -48,7 +48,7 @@ pub(crate) fn status(
     }
     let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
     let stuck = conditions.any(|condition| condition.kind.needs_operator());
-    Err(Failure::new(if stuck { ErrorCode::Damaged } else { ErrorCode::Degraded }, status.summary))
+    Err(Error::new(if stuck { ErrorCode::Damaged } else { ErrorCode::Degraded }, status.summary))
 }
 
 /// The text form of a status: the verdict, what needs attention, counters, and backends.

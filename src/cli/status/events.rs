@@ -10,8 +10,8 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::metadata::{EventKind, EventQuery, Severity};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents, TestHooks};
+use crate::types::error::{Error, ErrorCode, Result, usage};
 use crate::types::input::time::{local_time, parse_time};
 use crate::types::input::word::keyword;
 use crate::types::{Cid, Suggestion, Timestamp, counted, printable};
@@ -22,15 +22,15 @@ const BACKEND_WIDTH: usize = 10;
 const MAX_BACKEND_WIDTH: usize = 64;
 
 /// Parses the value of `--flag` as an age, a date or a time.
-pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp, Failure> {
+pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp> {
     crate::cli::args::time::check_time_zone(Some(text))?;
     parse_time(text, Timestamp::from_system(SystemTime::now()))
-        .map_err(|reason| Failure::new(ErrorCode::Usage, format!("--{flag} {reason}")))
+        .map_err(|reason| usage(format!("--{flag} {reason}")))
 }
 
 /// Returns the volume, and the subject that selects the events of `path`. If a volume is named,
 /// the path may start at its root.
-fn locate(path: &Path, named: MountOrVolume) -> Result<(Target, String), Failure> {
+fn locate(path: &Path, named: MountOrVolume) -> Result<(Target, String)> {
     let volume = match named {
         MountOrVolume { mountpoint: None, volume: None } => None,
         MountOrVolume { mountpoint, volume } => {
@@ -41,7 +41,7 @@ fn locate(path: &Path, named: MountOrVolume) -> Result<(Target, String), Failure
     Ok((target, format!("/{}", String::from_utf8_lossy(&path))))
 }
 
-pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), Failure> {
+pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> {
     let EventsArguments {
         target,
         follow,
@@ -81,12 +81,11 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
             true
         });
         let response = response.ok_or_else(|| {
-            let text = format!(
+            usage(format!(
                 "{} is not mounted; run {}, or omit --follow",
                 target.volume().display(),
                 Suggestion::cairn("mount MOUNTPOINT").on(target.volume())
-            );
-            Failure::new(ErrorCode::Usage, text)
+            ))
         })?;
         if let EventsResponse::Ended { ended } = response? {
             output.note(&ended);
@@ -117,7 +116,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
 }
 
 /// Runs `cairn hooks test`. Fails if any hook fails.
-pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Target::of_volume(volume)?;
     let response = target.call(&TestHooks {}, output)?;
     let hooks = &response.hooks;
@@ -141,7 +140,7 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(),
     if failed > 0 {
         let all = counted(hooks.len() as u64, "hook", "hooks");
         let text = format!("{failed} of {all} failed; correct {} and retry", config.display());
-        return Err(Failure::new(ErrorCode::Failed, text));
+        return Err(Error::new(ErrorCode::Failed, text));
     }
     if response.needs_remount {
         output.note("the hooks have changed since the volume was mounted; remount to use them");
@@ -190,11 +189,13 @@ pub(crate) struct EventsArguments {
     pub after: Option<u64>,
 }
 
-fn severity(text: &str) -> Result<Severity, String> {
-    Severity::from_name(text).ok_or_else(|| {
-        let names = Severity::ALL.map(Severity::as_str).join(", ");
-        format!("expected one of: {names}")
-    })
+fn severity(text: &str) -> Result<Severity> {
+    Severity::from_name(text)
+        .ok_or_else(|| {
+            let names = Severity::ALL.map(Severity::as_str).join(", ");
+            format!("expected one of: {names}")
+        })
+        .map_err(usage)
 }
 
 #[derive(Debug, Subcommand)]
@@ -261,6 +262,6 @@ mod tests {
         assert_eq!(time("until", "1970-01-01T00:01:00Z").unwrap().seconds, 60);
         assert_eq!(time("until", "1970-01-01 00:01:00").unwrap().seconds, 60);
         let error = time("since", "soon").unwrap_err();
-        assert!(error.message.contains("--since `soon`") && error.message.contains("2h"));
+        assert!(error.to_string().contains("--since `soon`") && error.to_string().contains("2h"));
     }
 }

@@ -8,8 +8,8 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, or_dash};
 use crate::cli::table::Table;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::status::history::{GetHistory, Series};
+use crate::types::error::Result;
 use crate::types::{ByteSize, grouped, printable};
 
 /// The metrics and time range to show.
@@ -55,7 +55,7 @@ fn row(series: &Series) -> Vec<String> {
     ]
 }
 
-pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<(), Failure> {
+pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()> {
     let HistoryArguments { target, metrics, since, until } = arguments;
     let at = |flag, text: Option<String>| {
         text.map(|text| time(flag, &text).map(|at| at.seconds)).transpose()

@@ -8,13 +8,13 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
 use crate::metadata::{PinState, VerifyMethod};
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::info::{GetInfo, Info};
+use crate::types::error::Result;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, counted, printable};
 use crate::volume::file_names::printable_once;
 
-pub(crate) fn info(path: &Path, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+pub(crate) fn info(path: &Path, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let (target, path) = Target::of_path_in(path, volume)?;
     let from_root = Path::new("/").join(OsStr::from_bytes(&path));
     let info = target.call(&GetInfo { path }, output)?;

@@ -3,8 +3,8 @@
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::failure::Failure;
 use crate::protocol::operations::maintenance::WriteCheckpoint;
+use crate::types::error::Result;
 use crate::types::{BackendId, counted};
 
 pub(crate) fn checkpoint(
@@ -12,7 +12,7 @@ pub(crate) fn checkpoint(
     now: bool,
     base: bool,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let status = target.call(&WriteCheckpoint { base, now }, output)?;
     let locations: Vec<&str> = status.places.iter().map(BackendId::as_str).collect();

@@ -6,12 +6,12 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, or_dash};
 use crate::cli::table::Table;
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::protocol::operations::status::cluster::{
     ClusterStatus, GetCluster, LeaveCluster, NodeState, PromoteNode,
 };
 use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::safety::lag_text;
+use crate::types::error::{Error, ErrorCode, Result, usage};
 use crate::types::printable;
 
 #[derive(Debug, Subcommand)]
@@ -61,11 +61,11 @@ pub(crate) enum ClusterVerb {
     },
 }
 
-fn open(target: MountOrVolume) -> Result<Target, Failure> {
+fn open(target: MountOrVolume) -> Result<Target> {
     Target::of_volume_or_path(target.mountpoint, target.volume)
 }
 
-pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<(), Failure> {
+pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
     match verb {
         ClusterVerb::Status { target, check } => {
             let status = open(target)?.call(&GetCluster {}, output)?.ok_or_else(|| {
@@ -75,7 +75,7 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<(), Failure>
             })?;
             output.lines(&status, &describe(&status));
             match first_problem(&status).filter(|_| check) {
-                Some(problem) => Err(Failure::new(ErrorCode::Degraded, problem)),
+                Some(problem) => Err(Error::new(ErrorCode::Degraded, problem)),
                 None => Ok(()),
             }
         }

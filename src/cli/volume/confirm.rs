@@ -2,8 +2,8 @@
 
 use crate::cli::client::Target;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
-use crate::protocol::failure::{Failure, failed};
 use crate::protocol::operations::settings::ConfirmSettings;
+use crate::types::error::{Result, failed};
 use crate::types::printable;
 use crate::volume::settings::protections::Protections;
 
@@ -17,7 +17,7 @@ fn to_set_up(omitted: &[String]) -> Vec<String> {
     omitted.iter().map(|item| format!("Set up again: {}", printable(item))).collect()
 }
 
-pub(super) fn show(target: &Target, output: &Output) -> Result<(), Failure> {
+pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
     let disabled = Protections::disabled(target.volume())?;
     let mut lines = [disabled.details(), to_set_up(&disabled.omitted)].concat();
     lines.extend(disabled.is_empty().then(|| NOTHING.to_owned()));
@@ -25,7 +25,7 @@ pub(super) fn show(target: &Target, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result<(), Failure> {
+pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result<()> {
     if !discard && is_interactive() {
         let details = Protections::disabled(target.volume())?.details();
         if !details.is_empty() {

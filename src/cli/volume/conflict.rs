@@ -11,12 +11,12 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::conflict::{
     CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
 };
 use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::safety::ConflictSummary;
+use crate::types::error::{Result, busy, failed};
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::identity::Lock;
@@ -78,7 +78,7 @@ struct Conflicts {
     conflicts: Vec<ConflictSummary>,
 }
 
-pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failure> {
+pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
@@ -107,12 +107,11 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failur
             let resolution = match keep {
                 Side::Mine => target.call(&DiscardConflict { id }, output)?,
                 Side::Theirs if Lock::is_held(target.volume()) => {
-                    let text = format!(
+                    return Err(busy(format!(
                         "cannot replace the files of a mounted volume\nhint: unmount it, then run \
                          this command with --volume {}",
                         target.volume().display()
-                    );
-                    return Err(Failure::new(ErrorCode::Busy, text));
+                    )));
                 }
                 Side::Theirs => keep_theirs(target.volume(), id.as_ref())?,
             };

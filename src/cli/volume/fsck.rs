@@ -3,8 +3,8 @@
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
+use crate::types::error::{ErrorCode, Result};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::identity::Lock;
 use crate::volume::rebuild::repair_metadata;
@@ -13,12 +13,7 @@ use crate::volume::startup::Intent;
 /// Number of repaired problems that are listed.
 const SHOWN_PROBLEMS: usize = 10;
 
-pub(crate) fn fsck(
-    target: MountOrVolume,
-    repair: bool,
-    deep: bool,
-    output: &Output,
-) -> Result<(), Failure> {
+pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Output) -> Result<()> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let rebuilt = if repair { rebuild_if_damaged(&target, output)? } else { None };
     let request = Fsck { repair, deep: deep || rebuilt.is_some() };
@@ -47,12 +42,12 @@ fn describe(report: &FsckReport, target: &Target) -> Vec<String> {
 
 /// Rebuilds the metadata of an unmounted volume if it cannot be opened. Returns a description of
 /// the rebuild.
-fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<String>, Failure> {
+fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<String>> {
     if Lock::is_held(target.volume()) {
         return Ok(None);
     }
     match target.open(Intent::Inspect) {
-        Ok(volume) => volume.close().map(|()| None),
+        Ok(volume) => Ok(volume.close().map(|()| None)?),
         Err(failure) if failure.code == ErrorCode::Damaged => {
             let description = repair_metadata(target.volume())?;
             output.note(&description);

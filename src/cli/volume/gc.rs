@@ -9,12 +9,12 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::restore_points::destination;
 use crate::cli::table::Table;
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::gc::{
     CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
 };
 use crate::replication::Collected;
 use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::cid::is_cid_reference;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Timestamp, counted, printable};
@@ -142,7 +142,7 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     parts.join("; ")
 }
 
-pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<(), Failure> {
+pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
     let GcArguments { target, backend, run, no_grace } = arguments;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let report = target.call(&CollectGarbage { id: backend, run, no_grace }, output)?;
@@ -194,7 +194,7 @@ fn restore_path(
     to: Option<&Path>,
     volume: Option<PathBuf>,
     output: &Output,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let (target, path) = Target::of_path_in(source, volume.clone())?;
     let to = destination(&target, to, volume)?;
     let done = target.call(&RestoreTrashPath { path, to }, output)?;
@@ -216,7 +216,7 @@ fn restore_path(
     Ok(())
 }
 
-pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
+pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
     match verb {
         TrashVerb::Ls { target, limit, after } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;

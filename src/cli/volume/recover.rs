@@ -14,10 +14,10 @@ use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::{self, Output, is_interactive, line, print_repeats, print_stderr, shown};
 use crate::cli::restore_points::{restore_outcome, restored_lines};
 use crate::config::{LocalRole, RestorePointsConfig};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::replication::{NamedFiles, Unreadable, Unsent};
+use crate::types::error::{Error, ErrorCode, Result, damaged, failed};
 use crate::types::{BackendId, ByteSize, counted, grouped, printable, readable_url};
 use crate::types::{Suggestion, VolumeId};
 use crate::volume::RecoverOptions;
@@ -62,8 +62,8 @@ struct FileSample<'r> {
     paths: &'r [String],
 }
 
-pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure> {
-    let usage = |text: &str| Failure::new(ErrorCode::Usage, text);
+pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
+    let usage = |text: &str| Error::new(ErrorCode::Usage, text);
     let dir = volume_dir(request.volume.as_ref())?;
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
     crate::cli::args::time::check_time_zone(request.at.as_deref())?;
@@ -137,12 +137,10 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     }
     report(&recovery, &dir, readable);
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
-    let fetched = fetched.map_err(|Failure { code, message }| {
-        let text = format!(
-            "the volume was recovered, but not all of its files were downloaded: {message}\n\
-             hint: to use the files that are readable, run {mount}"
-        );
-        Failure::new(code, text)
+    let fetched = fetched.map_err(|error| {
+        let error =
+            error.after("the volume was recovered, but not all of its files were downloaded");
+        error.with_hint(format!("to use the files that are readable, run {mount}"))
     })?;
     if !output.is_json() {
         line(match fetched {
@@ -155,24 +153,22 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     if recovery.has_lost_data() {
         let text = "the volume was recovered and can be mounted, but the backends have lost or \
                     damaged some of its data\nhint: restore what is missing from a backup";
-        return Err(Failure::new(ErrorCode::Damaged, text));
+        return Err(damaged(text));
     }
     Ok(())
 }
 
 /// Returns the recovered tree to an earlier state, without writing to a backend.
-fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath, Failure> {
+fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath> {
     let request = RestorePath { path: Vec::new(), at: Some(at.to_owned()), to: None, delete: true };
     let restored =
         Target::of_volume(Some(dir.to_owned()))?.call_as(Intent::Inspect, &request, output);
-    restored.map_err(|Failure { code, message }| {
-        let text = format!(
-            "the volume was recovered, but not taken back to that time: {message}\nhint: list the \
-             times with {}, then run {}",
+    restored.map_err(|error| {
+        error.after("the volume was recovered, but not taken back to that time").with_hint(format!(
+            "list the times with {}, then run {}",
             Suggestion::cairn("versions").on(dir),
             Suggestion::cairn("restore / --at NAME --delete").on(dir)
-        );
-        Failure::new(code, text)
+        ))
     })
 }
 
@@ -297,7 +293,7 @@ fn list(lines: impl ExactSizeIterator<Item = String>, total: u64) {
 }
 
 /// Warns if `backends` already hold a volume. With `ask`, a user at a terminal must confirm.
-pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<(), Failure> {
+pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<()> {
     let existing = existing_volumes(backends)?;
     for (url, volume) in &existing {
         print_stderr(format_args!(

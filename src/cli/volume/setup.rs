@@ -15,18 +15,14 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, shell_word, shown};
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, Policy};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{VolumeId, counted, printable, readable_url};
 use crate::volume::identity::{Identity, default_volume};
 use crate::volume::workers::hooks::hook_name;
 use crate::volume::{CreateOptions, Volume};
-
-fn usage(error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Usage, error.to_string())
-}
 
 /// The output of `cairn init`.
 #[derive(Serialize)]
@@ -97,7 +93,7 @@ pub(crate) enum ConfigVerb {
 
 /// Returns the directory of a volume that may not exist yet. The working directory is not
 /// consulted, because a command that creates or mounts a volume cannot mean a mounted one.
-pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf, Failure> {
+pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf> {
     let named = expand_home(volume.cloned().unwrap_or_else(default_volume)).map_err(usage)?;
     match Target::try_of_path(&named)? {
         Some((mounted, inner)) if inner.is_empty() => Ok(mounted.volume().to_owned()),
@@ -110,13 +106,13 @@ pub(crate) fn create_options(
     policy: &str,
     profile: &str,
     local: LocalChange,
-) -> Result<CreateOptions, Failure> {
+) -> Result<CreateOptions> {
     let policy: Policy = policy.parse().map_err(usage)?;
     let profile: Profile = profile.trim().to_ascii_lowercase().parse().map_err(usage)?;
     Ok(CreateOptions { backends: backends.to_vec(), policy, profile, local })
 }
 
-pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
+pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     let dir = volume_dir(request.volume.as_ref())?;
     let local = request.local.change();
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
@@ -157,11 +153,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) fn config(
-    verb: ConfigVerb,
-    volume: Option<PathBuf>,
-    output: &Output,
-) -> Result<(), Failure> {
+pub(crate) fn config(verb: ConfigVerb, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     match verb {
         ConfigVerb::Show => config_show(volume, output),
         ConfigVerb::Path => config_path(volume, output),
@@ -182,7 +174,7 @@ fn names_volume(word: &str) -> bool {
     !word.contains('=') && expand_home(word.into()).is_ok_and(|path| path.exists())
 }
 
-fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let (mountpoint, given) = match given {
         [settings @ .., last] if !settings.is_empty() && names_volume(last) => {
             (Some(PathBuf::from(last)), settings)
@@ -208,14 +200,14 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
     Ok(())
 }
 
-fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let dir = Target::of_volume(volume)?.volume().to_owned();
     let path = Config::path(&dir).display().to_string();
     output.text(&ConfigPath { path }, "path");
     Ok(())
 }
 
-fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let dir = Target::of_volume(volume)?.volume().to_owned();
     let (settings, origins) = Settings::load_with_origins(&dir).map_err(usage)?;
     let values = serde_json::to_value(&settings).map_err(failed)?;

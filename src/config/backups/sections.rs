@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::error::{Result, usage};
 use crate::types::printable;
 
 pub(in crate::config) const RESTORE_POINTS: &str = "restore_points";
@@ -60,11 +61,12 @@ pub(crate) struct BackupConfig {
 }
 
 impl BackupConfig {
-    pub(in crate::config) fn check(&self) -> Result<(), String> {
+    pub(in crate::config) fn check(&self) -> Result<()> {
         match self.folders.iter().find(|folder| !Path::new(folder).is_absolute()) {
-            Some(folder) => {
-                Err(format!("{BACKUP}.folders: `{}` is not an absolute path", printable(folder)))
-            }
+            Some(folder) => Err(usage(format!(
+                "{BACKUP}.folders: `{}` is not an absolute path",
+                printable(folder)
+            ))),
             None => Ok(()),
         }
     }

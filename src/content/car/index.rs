@@ -16,6 +16,7 @@ use std::io::{Read, Write};
 
 use crate::content::dag_pb::read_varint;
 use crate::types::cid::{self, Cid};
+use crate::types::error::{Result, usage};
 
 /// Multicodec of `MultihashIndexSorted`.
 const MULTIHASH_INDEX_SORTED: u64 = 0x0401;
@@ -90,8 +91,8 @@ fn array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
     Ok(bytes)
 }
 
-fn varint(input: &mut dyn Read) -> Result<u64, String> {
-    read_varint(63, || array(input).map(|[byte]| byte), String::from)
+fn varint(input: &mut dyn Read) -> Result<u64> {
+    read_varint(63, || array(input).map(|[byte]| byte), String::from).map_err(usage)
 }
 
 /// Reads an index, calling `visit` for each row. Only zeros may follow the index.

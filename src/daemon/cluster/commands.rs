@@ -9,10 +9,10 @@ use super::directory::{Successor, View};
 use super::node::Node;
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::protocol::operations::status::cluster::{
     ClusterNode, ClusterRole, ClusterStatus, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
 };
+use crate::types::error::{Result, busy, not_found, usage};
 use crate::types::printable;
 
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ impl Node {
             return ClusterNode::silent(id, role, NodeState::Down, None);
         };
         let node = peer.call(&PeerRequest::State, STATE_TIMEOUT).await.unwrap_or_else(|failure| {
-            ClusterNode::silent(id, role, NodeState::Unreachable, Some(failure.message))
+            ClusterNode::silent(id, role, NodeState::Unreachable, Some(failure.to_string()))
         });
         ClusterNode { address: Some(peer.member.address.to_string()), ..node }
     }
@@ -58,24 +58,22 @@ impl Node {
     }
 
     /// Returns a current view, and the name of the node that a command is for.
-    fn resolve(&self, node: Option<String>) -> Result<(Arc<View>, String), Failure> {
+    fn resolve(&self, node: Option<String>) -> Result<(Arc<View>, String)> {
         let (view, id) = (self.bridge.block_on(self.refresh())?, node.unwrap_or(self.id.clone()));
         if view.nodes.contains_key(&id) {
             return Ok((view, id));
         }
         let known: Vec<&str> = view.nodes.keys().map(String::as_str).collect();
-        let text = format!(
+        Err(not_found(format!(
             "the cluster has no node `{}`; its nodes: {}",
             printable(&id),
             known.join(", ")
-        );
-        Err(Failure::new(ErrorCode::NotFound, text))
+        )))
     }
 
-    pub(crate) fn promote(&self, request: PromoteNode) -> Result<Promoted, Failure> {
+    pub(crate) fn promote(&self, request: PromoteNode) -> Result<Promoted> {
         let (view, id) = self.resolve(request.node)?;
-        let down =
-            || Failure::new(ErrorCode::Busy, format!("node \"{id}\" is down; mount it first"));
+        let down = || busy(format!("node \"{id}\" is down; mount it first"));
         let peer = self.peer(&id).ok_or_else(down)?;
         if peer.member.role == ClusterRole::Leecher {
             return Err(usage(format!(
@@ -96,7 +94,7 @@ impl Node {
     }
 
     /// Waits until `peer` accepts writes.
-    pub(super) fn await_leader(&self, peer: &Peer) -> Result<Promoted, Failure> {
+    pub(super) fn await_leader(&self, peer: &Peer) -> Result<Promoted> {
         let start = Instant::now();
         loop {
             let node = self.bridge.block_on(self.describe(&peer.id, peer.member.role));
@@ -105,24 +103,23 @@ impl Node {
             }
             if start.elapsed() >= PROMOTION_TIMEOUT {
                 let cause = node.problem.map(|text| format!(": {text}")).unwrap_or_default();
-                let text = format!(
+                return Err(busy(format!(
                     "node \"{}\" has not become the leader{cause}\nhint: see `cairn cluster status`",
                     peer.id
-                );
-                return Err(Failure::new(ErrorCode::Busy, text));
+                )));
             }
             self.pause(POLL_INTERVAL)?;
         }
     }
 
-    pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left, Failure> {
+    pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left> {
         let (_, id) = self.resolve(request.node)?;
         let peer = self.peer(&id);
         if let Some(peer) = &peer {
             self.bridge.block_on(peer.call::<()>(&PeerRequest::Leave, LEAVE_TIMEOUT))?;
         }
         if !self.bridge.block_on(self.directory.forget(&id))? {
-            return Err(Failure::new(ErrorCode::Busy, format!("node \"{id}\" has joined again")));
+            return Err(busy(format!("node \"{id}\" has joined again")));
         }
         self.bridge.block_on(self.refresh())?;
         Ok(Left { node: id, is_mounted: peer.is_some() })

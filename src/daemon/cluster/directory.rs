@@ -21,6 +21,7 @@ use super::etcd::{Change, Entry, Etcd, EtcdError};
 use super::url::ClusterUrl;
 use crate::backends::BackendSpec;
 use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::types::error::Result;
 use crate::types::{VolumeId, WriterId};
 
 /// How long only the successor may be elected.
@@ -124,7 +125,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub fn new(url: &ClusterUrl) -> Result<Self, String> {
+    pub fn new(url: &ClusterUrl) -> Result<Self> {
         Ok(Self { etcd: Etcd::new(url)?, folder: format!("/cairn/{}/", url.name) })
     }
 

@@ -20,11 +20,11 @@ use crate::admin::status::summary::Diagnosis;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
 use crate::metadata::EventKind;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::status::cluster::{ClusterNode, ClusterRole, NodeState};
 use crate::protocol::operations::status::report::VolumeState;
 use crate::replication::Follower;
 use crate::runtime::Shutdown;
+use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::SHARED_TTL;
 use crate::volume::follow::handover::Standing;
 use crate::volume::safety::Assessor;
@@ -88,7 +88,7 @@ impl Elector {
             if progress.is_stopped {
                 return;
             }
-            let problem = self.step(&mut progress).err().map(|failure| failure.message);
+            let problem = self.step(&mut progress).err().map(|failure| failure.to_string());
             pause = if problem.is_some() { RETRY_DELAY } else { TICK };
             let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
             if let Some(error) = problem.filter(|problem| before.as_ref() != Some(problem)) {
@@ -107,7 +107,7 @@ impl Elector {
         self.problem.lock().clone()
     }
 
-    fn step(&self, progress: &mut Progress) -> Result<(), Failure> {
+    fn step(&self, progress: &mut Progress) -> Result<()> {
         let (node, volume) = (&self.node, self.state.volume()?);
         if node.leading_epoch().is_some() {
             return self.lead(progress, &volume);
@@ -160,16 +160,11 @@ impl Elector {
         is_preferred || since.elapsed() >= WORKER_DELAY
     }
 
-    fn switch(&self, old: &Volume, options: NodeOptions) -> Result<Arc<Volume>, Failure> {
+    fn switch(&self, old: &Volume, options: NodeOptions) -> Result<Arc<Volume>> {
         self.sessions.switch(old, options, Workers::new(&self.node))
     }
 
-    fn campaign(
-        &self,
-        progress: &mut Progress,
-        view: &View,
-        volume: &Volume,
-    ) -> Result<(), Failure> {
+    fn campaign(&self, progress: &mut Progress, view: &View, volume: &Volume) -> Result<()> {
         let (node, force) = (&self.node, view.successor.as_ref().is_some_and(|one| one.force));
         let highest = volume.check_backends(force).map_err(cannot_lead)?;
         let Some(lease) = node.valid_lease() else { return Ok(()) };
@@ -198,7 +193,7 @@ impl Elector {
     }
 
     /// Removes this node's leader key, if etcd has one.
-    fn resign(&self, successor: Option<&Successor>) -> Result<(), Failure> {
+    fn resign(&self, successor: Option<&Successor>) -> Result<()> {
         let node = &self.node;
         node.bridge.block_on(async {
             let view = node.refresh().await?;
@@ -210,12 +205,7 @@ impl Elector {
         })
     }
 
-    fn follow(
-        &self,
-        progress: &Progress,
-        volume: &Volume,
-        conflict: Option<String>,
-    ) -> Result<(), Failure> {
+    fn follow(&self, progress: &Progress, volume: &Volume, conflict: Option<String>) -> Result<()> {
         if let Some(id) = &conflict {
             tracing::warn!(conflict = id, "kept this node's unreplicated changes as a conflict");
             *self.node.conflict.lock() = conflict;
@@ -231,7 +221,7 @@ impl Elector {
     }
 
     /// Performs the leader's periodic duties.
-    fn lead(&self, progress: &mut Progress, volume: &Volume) -> Result<(), Failure> {
+    fn lead(&self, progress: &mut Progress, volume: &Volume) -> Result<()> {
         if !progress.is_check_due() {
             return Ok(());
         }
@@ -276,7 +266,7 @@ impl Elector {
         progress: &mut Progress,
         volume: &Volume,
         successor: &Successor,
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         volume.vfs.base.access.set_frozen(true);
         progress.frozen = Some(Instant::now());
         self.node.term.lock().take();
@@ -287,10 +277,10 @@ impl Elector {
     }
 
     /// Uploads all changes, and then gives up the leadership in favour of `successor`.
-    pub(super) fn hand_over(&self, successor: &Successor) -> Result<(), Failure> {
+    pub(super) fn hand_over(&self, successor: &Successor) -> Result<()> {
         let mut progress = self.progress.lock();
         if progress.is_stopped || self.node.leading_epoch().is_none() {
-            return Err(Failure::new(ErrorCode::Busy, "the leader has just changed; try again"));
+            return Err(busy("the leader has just changed; try again"));
         }
         if successor.node == self.node.id {
             return Ok(());
@@ -304,20 +294,20 @@ impl Elector {
     }
 
     /// Ends this node's membership. Its mount goes on as a follower of the backends.
-    pub(super) fn leave(&self) -> Result<(), Failure> {
+    pub(super) fn leave(&self) -> Result<()> {
         let node = &self.node;
         if node.leading_epoch().is_some() {
             let peer = self.find_candidate().ok_or_else(|| {
                 let text = "no other node can take over from the leader\n\
                             hint: mount a worker first, or stop this node with `cairn umount`";
-                Failure::new(ErrorCode::Busy, text)
+                busy(text)
             })?;
             self.hand_over(&Successor { node: peer.id.clone(), force: false })?;
             node.await_leader(&peer)?;
         }
         let _progress = self.progress.lock();
         if node.term.lock().is_some() {
-            return Err(Failure::new(ErrorCode::Busy, "the node has just been elected; try again"));
+            return Err(busy("the node has just been elected; try again"));
         }
         node.set_left();
         tracing::info!("this node has left its cluster");
@@ -329,17 +319,15 @@ impl Elector {
             && self.state.volume().is_ok_and(|volume| !volume.vfs.base.access.is_frozen())
     }
 
-    pub(super) fn check_candidate(&self, force: bool) -> Result<(), Failure> {
+    pub(super) fn check_candidate(&self, force: bool) -> Result<()> {
         let checked = match self.node.valid_lease() {
             Some(_) => self.state.volume()?.check_backends(force).map(drop),
-            None => Err(Failure::new(ErrorCode::Busy, "it holds no lease in etcd")),
+            None => Err(busy("it holds no lease in etcd")),
         };
-        checked.map_err(|Failure { code, message }| {
-            Failure::new(code, format!("node \"{}\" cannot lead: {message}", self.node.id))
-        })
+        checked.map_err(|error| error.after(&format!("node \"{}\" cannot lead", self.node.id)))
     }
 
-    pub(super) fn describe(&self) -> Result<ClusterNode, Failure> {
+    pub(super) fn describe(&self) -> Result<ClusterNode> {
         let (node, volume) = (&self.node, self.state.volume()?);
         let (stats, backends) = (volume.namespace.stats(), volume.registry.statuses());
         let safety = Assessor::new(&volume).assess();
@@ -360,8 +348,11 @@ impl Elector {
     }
 }
 
-fn cannot_lead(Failure { code, message }: Failure) -> Failure {
-    let hint =
-        if code == ErrorCode::Degraded { " (see `cairn cluster promote --help`)" } else { "" };
-    Failure::new(code, format!("cannot lead: {message}{hint}"))
+fn cannot_lead(error: Error) -> Error {
+    let hint = if error.code == ErrorCode::Degraded {
+        " (see `cairn cluster promote --help`)"
+    } else {
+        ""
+    };
+    Error::new(error.code, format!("cannot lead: {error}{hint}"))
 }

@@ -13,6 +13,7 @@ use url::Url;
 use super::url::ClusterUrl;
 use crate::backends::http_client::{self, TransportFailure};
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 
 /// Timeouts of a request to one member, in the first and second round over all members. The first is
 /// short, because a lease must outlast a member that hangs.
@@ -74,9 +75,9 @@ fn range(folder: &str) -> Value {
 impl Etcd {
     /// # Errors
     /// Fails if a certificate or the credentials cannot be read.
-    pub fn new(url: &ClusterUrl) -> Result<Self, String> {
+    pub fn new(url: &ClusterUrl) -> Result<Self> {
         let read = |path: &std::path::PathBuf| {
-            std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
+            std::fs::read(path).map_err(|error| usage(format!("{}: {error}", path.display())))
         };
         let identity = match &url.identity {
             Some((cert, key)) => Some([read(cert)?, b"\n".to_vec(), read(key)?].concat()),
@@ -87,14 +88,14 @@ impl Etcd {
         let credentials = url.auth.as_ref().map(|source| {
             let secret = source.read_token()?;
             let pair = secret.expose().trim().split_once(':');
-            let (user, password) = pair.ok_or("auth= must supply USER:PASSWORD")?;
+            let (user, password) = pair.ok_or_else(|| usage("auth= must supply USER:PASSWORD"))?;
             Ok::<_, String>((user.to_owned(), Secret::new(password.to_owned())))
         });
         Ok(Self {
-            client: builder.build().map_err(|error| TransportFailure::of(error).1)?,
+            client: builder.build().map_err(|error| usage(TransportFailure::of(error).1))?,
             endpoints: url.endpoints.clone(),
             preferred: AtomicUsize::new(0),
-            credentials: credentials.transpose()?,
+            credentials: credentials.transpose().map_err(usage)?,
             token: Mutex::default(),
         })
     }
@@ -153,7 +154,7 @@ impl Etcd {
         let request = self.request(member, "auth/authenticate", &login);
         let reply = Self::send(request.timeout(AUTHENTICATE_TIMEOUT)).await?;
         let token = http_client::secret_header(reply["token"].as_str().unwrap_or_default());
-        *self.token.lock() = Some(token.map_err(EtcdError::Refused)?);
+        *self.token.lock() = Some(token.map_err(|error| EtcdError::Refused(error.into()))?);
         send().await
     }
 

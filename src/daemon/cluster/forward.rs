@@ -15,10 +15,10 @@ use super::node::Node;
 use super::peer::client::{Peer, PeerError};
 use super::peer::messages::{PeerRequest, Reply, Uploaded};
 pub(crate) use super::peer::messages::{Position, UploadTarget};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Upload, Written};
 use crate::protocol::request::Message;
 use crate::replication::Follower;
+use crate::types::error::{Error, Failure, Result, busy, failed};
 use crate::volume::Volume;
 
 /// How long a change waits for a leader, in addition to the lease.
@@ -33,10 +33,8 @@ const MAX_QUIET: Duration = Duration::from_mins(1);
 const QUEUED_CHUNKS: usize = 4;
 const CHUNK_TIMEOUT: Duration = Duration::from_mins(2);
 
-fn unknown_outcome(cause: impl std::fmt::Display) -> Failure {
-    let text =
-        format!("{cause}\nhint: the change may or may not have been made; check before you retry");
-    Failure::new(ErrorCode::Busy, text)
+fn unknown_outcome(cause: impl std::fmt::Display) -> Error {
+    busy(format!("{cause}\nhint: the change may or may not have been made; check before you retry"))
 }
 
 impl Node {
@@ -45,7 +43,7 @@ impl Node {
         &self,
         leader: &Peer,
         reply: impl Future<Output = Result<Reply, PeerError>>,
-    ) -> Result<Result<Reply, PeerError>, Failure> {
+    ) -> Result<Result<Reply, PeerError>> {
         let mut views = self.subscribe();
         let replaced = async {
             drop(views.wait_for(|view| !view.is_led_by(&leader.id)).await);
@@ -59,10 +57,7 @@ impl Node {
 
     /// Sends a request to the leader, and waits for an election if there is none. It is sent again
     /// only if it was certainly not executed. Returns the leader and its response.
-    pub(super) fn send_to_leader(
-        &self,
-        request: &PeerRequest,
-    ) -> Result<(Arc<Peer>, Value), Failure> {
+    pub(super) fn send_to_leader(&self, request: &PeerRequest) -> Result<(Arc<Peer>, Value)> {
         let start = Instant::now();
         loop {
             let cause = if let Some(leader) = self.leader() {
@@ -79,19 +74,19 @@ impl Node {
             };
             if start.elapsed() >= self.options.url.lease + ELECTION_WAIT {
                 let cause = self.lease_error.lock().clone().unwrap_or(cause);
-                let text =
-                    format!("nothing was changed: {cause}\nhint: see `cairn cluster status`");
-                return Err(Failure::new(ErrorCode::Busy, text));
+                return Err(busy(format!(
+                    "nothing was changed: {cause}\nhint: see `cairn cluster status`"
+                )));
             }
             self.pause(RETRY_DELAY)?;
         }
     }
 
-    pub(crate) fn forward(&self, message: &Message) -> Result<Value, Failure> {
+    pub(crate) fn forward(&self, message: &Message) -> Result<Value> {
         Ok(self.send_to_leader(&PeerRequest::Call(message.to_wire()))?.1)
     }
 
-    pub(crate) fn forward_removal(&self, target: UploadTarget) -> Result<(), Failure> {
+    pub(crate) fn forward_removal(&self, target: UploadTarget) -> Result<()> {
         self.send_to_leader(&PeerRequest::Remove(target)).map(drop)
     }
 
@@ -100,7 +95,7 @@ impl Node {
         self: &Arc<Self>,
         target: UploadTarget,
         finished: Box<dyn FnOnce() + Send>,
-    ) -> Result<Box<dyn Upload>, Failure> {
+    ) -> Result<Box<dyn Upload>> {
         let (leader, _) = self.send_to_leader(&PeerRequest::CheckUpload(target.clone()))?;
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
         let node = Arc::clone(self);
@@ -155,7 +150,7 @@ impl Node {
     }
 
     /// Returns whether this node was the leader at some moment during the call.
-    pub(crate) fn confirm_leading(&self, volume: &Volume) -> Result<bool, Failure> {
+    pub(crate) fn confirm_leading(&self, volume: &Volume) -> Result<bool> {
         self.bridge.block_on(self.refresh())?;
         Ok(self.leading_epoch().is_some()
             && volume.follower.is_none()
@@ -184,17 +179,17 @@ impl Body for ChunkBody {
 struct ForwardedUpload {
     node: Arc<Node>,
     chunks: mpsc::Sender<Option<Bytes>>,
-    reply: Option<JoinHandle<Result<Uploaded, Failure>>>,
+    reply: Option<JoinHandle<Result<Uploaded>>>,
     finished: Box<dyn FnOnce() + Send>,
 }
 
 impl ForwardedUpload {
-    fn await_reply(&mut self) -> Result<Uploaded, Failure> {
+    fn await_reply(&mut self) -> Result<Uploaded> {
         let reply = self.reply.take().ok_or_else(|| failed("the upload has failed"))?;
         self.node.bridge.block_on(reply).map_err(failed)?
     }
 
-    fn send(&mut self, chunk: Option<Bytes>) -> Result<(), Failure> {
+    fn send(&mut self, chunk: Option<Bytes>) -> Result<()> {
         let sent = self.node.bridge.wait(CHUNK_TIMEOUT, self.chunks.send(chunk));
         if sent.map_err(|late| failed(format!("cannot send to the leader: {late}")))?.is_ok() {
             return Ok(());
@@ -205,7 +200,7 @@ impl ForwardedUpload {
 
 impl Upload for ForwardedUpload {
     fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
-        self.send(Some(Bytes::copy_from_slice(data)))
+        Ok(self.send(Some(Bytes::copy_from_slice(data)))?)
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {

@@ -8,9 +8,9 @@ use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use crate::backends::BackendSpec;
 use crate::config::{LocalChange, Settings};
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::Bridge;
+use crate::types::error::{Result, failed, usage};
 use crate::volume::backend::keys::Ask;
 use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::identity::Identity;
@@ -39,10 +39,7 @@ pub(crate) struct Joining<'j> {
 impl Joining<'_> {
     /// Creates the folder from the cluster's volume, or checks that it holds that volume. For the
     /// cluster's first node, calls `prepare_volume` and registers the result.
-    pub fn prepare(
-        &self,
-        prepare_volume: impl FnOnce() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+    pub fn prepare(&self, prepare_volume: impl FnOnce() -> Result<()>) -> Result<()> {
         let (dir, name) = (self.dir, &self.options.url.name);
         let directory = Directory::new(&self.options.url).map_err(usage)?;
         let bridge = Bridge::start(1).map_err(failed)?;
@@ -81,7 +78,7 @@ impl Joining<'_> {
     }
 
     /// Makes sure that nobody else has the volume mounted, and that its backends have a checkpoint.
-    fn publish(&self) -> Result<VolumeRecord, Failure> {
+    fn publish(&self) -> Result<VolumeRecord> {
         let config = Settings::load(self.dir).map_err(usage)?;
         if config.backends.is_empty() {
             return Err(usage(
@@ -94,11 +91,11 @@ impl Joining<'_> {
         let volume = Volume::start(self.dir, &VolumeMode::default(), &start)?;
         let record = VolumeRecord::new(volume.identity.id, &volume.registry.specs());
         let written = volume.checkpointer.checkpoint(false).map_err(failed);
-        volume.close().and(written).map(|_| record)
+        Ok(volume.close().and(Ok(written?)).map(|_| record)?)
     }
 
     /// Creates a follower's folder from the first of the volume's backends that works.
-    fn load(&self, volume: &VolumeRecord) -> Result<(), Failure> {
+    fn load(&self, volume: &VolumeRecord) -> Result<()> {
         let mut urls = self.backends.to_vec();
         let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
         for (id, url) in &volume.backends {
@@ -117,14 +114,8 @@ impl Joining<'_> {
                 Err(failure) => first_failure = first_failure.or(Some(failure)),
             }
         }
-        let Failure { code, message } =
-            first_failure.unwrap_or_else(|| failed("it has no backend"));
-        Err(Failure::new(
-            code,
-            format!(
-                "cannot load the cluster's volume: {message}\n\
-                 hint: etcd holds no credentials; pass this node's with --backend URL"
-            ),
-        ))
+        let error = first_failure.unwrap_or_else(|| failed("it has no backend"));
+        let hint = "etcd holds no credentials; pass this node's with --backend URL";
+        Err(error.after("cannot load the cluster's volume").with_hint(hint))
     }
 }

@@ -16,8 +16,8 @@ use super::peer::messages::PeerRequest;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::keyring::Keyring;
 use crate::backends::encryption::merge::Evidence;
-use crate::protocol::failure::Failure;
 use crate::runtime::Worker;
+use crate::types::error::{Error, Result};
 use crate::volume::backend::keys::key_failure;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,13 +44,13 @@ impl Node {
 
 impl Elector {
     /// Returns this node's keyring, unless it has none or that has the fingerprint `known`.
-    pub(super) fn keyring_unless(&self, known: Option<&str>) -> Result<Option<Keyring>, Failure> {
+    pub(super) fn keyring_unless(&self, known: Option<&str>) -> Result<Option<Keyring>> {
         let keyring = KeyStore::of_volume(&self.state.volume()?.dir).load().map_err(key_failure)?;
         Ok(keyring.filter(|keyring| Some(keyring.fingerprint().as_str()) != known))
     }
 
     /// Merges the keyring of the leader into this node's, or without a leader those of the others.
-    pub(super) fn fetch_keys(&self) -> Result<(), Failure> {
+    pub(super) fn fetch_keys(&self) -> Result<()> {
         let node = &self.node;
         match node.leader() {
             _ if node.has_left() => Ok(()),
@@ -63,10 +63,10 @@ impl Elector {
         }
     }
 
-    fn fetch_keys_of(&self, peer: &Peer, is_from_leader: bool) -> Result<(), Failure> {
+    fn fetch_keys_of(&self, peer: &Peer, is_from_leader: bool) -> Result<()> {
         let keys = KeyStore::of_volume(&self.state.volume()?.dir);
         let fingerprint =
-            || Ok::<_, Failure>(keys.load().map_err(key_failure)?.map(|own| own.fingerprint()));
+            || Ok::<_, Error>(keys.load().map_err(key_failure)?.map(|own| own.fingerprint()));
         let known = fingerprint()?;
         let request = PeerRequest::Keyring { known: known.clone() };
         let found: Option<Keyring> =

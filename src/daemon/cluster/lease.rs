@@ -7,8 +7,8 @@ use tokio::time::{sleep, timeout};
 
 use super::directory::{Member, View};
 use super::node::{Lease, Node};
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::types::VolumeId;
+use crate::types::error::{Result, busy, usage};
 
 const RENEWALS_PER_LEASE: u32 = 5;
 /// A lease counts as expired this much early, for differences in the rates of clocks.
@@ -21,7 +21,7 @@ const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fails if the cluster of `view` serves a volume other than `volume`.
-pub(super) fn check_volume(view: &View, cluster: &str, volume: VolumeId) -> Result<(), Failure> {
+pub(super) fn check_volume(view: &View, cluster: &str, volume: VolumeId) -> Result<()> {
     match view.volume.as_ref().filter(|theirs| theirs.id != volume) {
         Some(theirs) => Err(usage(format!(
             "cluster \"{cluster}\" serves volume {}, but this folder holds volume {volume}\n\
@@ -41,7 +41,7 @@ impl Node {
     ///
     /// # Errors
     /// `Busy` if etcd is unreachable; `Usage` if the node does not belong in the cluster.
-    pub(super) async fn register(&self) -> Result<(), Failure> {
+    pub(super) async fn register(&self) -> Result<()> {
         let (directory, member) = (&self.directory, self.member()?);
         let mut view = self.refresh().await?;
         check_volume(&view, &self.options.url.name, self.volume)?;
@@ -60,18 +60,18 @@ impl Node {
         let requested = Instant::now();
         let lease = directory.etcd.grant(self.options.url.lease).await?;
         if !directory.set_member(&view, (&self.id, &member), lease).await? {
-            return Err(Failure::new(ErrorCode::Busy, "another node has just taken this name"));
+            return Err(busy("another node has just taken this name"));
         }
         *self.lease.lock() = Some(self.lease_from(lease, requested));
         Ok(self.refresh().await.map(drop)?)
     }
 
-    fn member(&self) -> Result<Member, Failure> {
+    fn member(&self) -> Result<Member> {
         let own = self.peer(&self.id).ok_or_else(|| usage("the peer server is not listening"))?;
         Ok(Member { conflict: self.conflict.lock().clone(), ..own.member.clone() })
     }
 
-    async fn renew(&self) -> Result<(), Failure> {
+    async fn renew(&self) -> Result<()> {
         let (lease, requested) = (self.lease.lock().map(|lease| lease.id), Instant::now());
         let Some(lease) = lease else { return self.register().await };
         let is_alive = self.directory.etcd.keep_alive(lease).await?;
@@ -79,7 +79,7 @@ impl Node {
         self.leading_epoch();
         *self.lease.lock() = is_alive.then(|| self.lease_from(lease, requested));
         if !is_alive {
-            return Err(Failure::new(ErrorCode::Busy, "the lease has expired"));
+            return Err(busy("the lease has expired"));
         }
         let (view, member) = (self.view(), self.member()?);
         if view.members.get(&self.id) != Some(&member) && !self.has_left() {
@@ -88,8 +88,8 @@ impl Node {
         Ok(())
     }
 
-    pub(super) fn note_lease_result(&self, result: &Result<(), Failure>) {
-        let error = result.as_ref().err().map(|failure| failure.message.clone());
+    pub(super) fn note_lease_result(&self, result: &Result<()>) {
+        let error = result.as_ref().err().map(ToString::to_string);
         match (std::mem::replace(&mut *self.lease_error.lock(), error.clone()), error) {
             (None, Some(error)) => tracing::warn!(error, "cannot renew the lease; retrying"),
             (Some(_), None) => tracing::info!("the lease is renewed"),
@@ -137,7 +137,7 @@ impl Node {
     }
 
     /// Gives up the lease, so that the others need not wait for it to expire.
-    pub(super) async fn release_lease(&self) -> Result<(), Failure> {
+    pub(super) async fn release_lease(&self) -> Result<()> {
         let Some(lease) = self.lease.lock().take() else { return Ok(()) };
         Ok(self.directory.etcd.revoke(lease.id).await?)
     }

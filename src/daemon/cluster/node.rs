@@ -15,11 +15,11 @@ use super::peer::client::Peer;
 use super::url::{ClusterUrl, check_name};
 use crate::backends::http_client;
 use crate::node::auth::credentials::{digests_match, token_digest};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
 use crate::replication::{Checkpointer, Host};
 use crate::runtime::{Bridge, Shutdown};
 use crate::telemetry::metrics;
+use crate::types::error::{Error, Result, busy, failed, usage};
 use crate::types::{Secret, VolumeId};
 use crate::volume::Volume;
 
@@ -47,10 +47,10 @@ pub(super) struct Term {
     pub checkpointer: Weak<Checkpointer>,
 }
 
-impl From<EtcdError> for Failure {
+impl From<EtcdError> for Error {
     fn from(error: EtcdError) -> Self {
         let is_temporary = matches!(error, EtcdError::Unreachable(_));
-        Self::new(if is_temporary { ErrorCode::Busy } else { ErrorCode::Failed }, error.to_string())
+        if is_temporary { busy(error) } else { failed(error) }
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(options: ClusterOptions, volume: VolumeId) -> Result<Self, Failure> {
+    pub(super) fn new(options: ClusterOptions, volume: VolumeId) -> Result<Self> {
         let id =
             options.url.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
         let mut random = [0; 32];
@@ -105,7 +105,7 @@ impl Node {
         })
     }
 
-    pub(super) fn set_own(&self, member: &Member) -> Result<(), Failure> {
+    pub(super) fn set_own(&self, member: &Member) -> Result<()> {
         let peer = Peer::new(&self.id, member, &self.authorization).map_err(failed)?;
         self.own.get_or_init(|| Arc::new(peer));
         Ok(())
@@ -133,7 +133,7 @@ impl Node {
                     peers.get(id).filter(|old| old.member.certificate == member.certificate);
                 let peer = known.cloned().or_else(|| {
                     let peer = Peer::new(id, member, &self.authorization);
-                    peer.inspect_err(|error| tracing::warn!(error, node = id, "invalid member"))
+                    peer.inspect_err(|error| tracing::warn!(%error, node = id, "invalid member"))
                         .map(Arc::new)
                         .ok()
                 });
@@ -203,9 +203,9 @@ impl Node {
     }
 
     /// Sleeps, and fails once the daemon stops.
-    pub(super) fn pause(&self, time: Duration) -> Result<(), Failure> {
+    pub(super) fn pause(&self, time: Duration) -> Result<()> {
         if self.stop.wait(time) {
-            return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+            return Err(busy("the volume is being unmounted"));
         }
         Ok(())
     }

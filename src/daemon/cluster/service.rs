@@ -17,9 +17,9 @@ use super::workers::Workers;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
 use crate::node::{Serve, serve_routes};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
 use crate::runtime::{Worker, replace_file};
+use crate::types::error::{ErrorCode, Result, failed};
 
 /// How long a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,7 +30,7 @@ pub(crate) struct ClusterService {
 }
 
 /// Returns this machine's address on the route to etcd. No packet is sent.
-fn address_towards(url: &ClusterUrl) -> Result<SocketAddr, Failure> {
+fn address_towards(url: &ClusterUrl) -> Result<SocketAddr> {
     let route = |member: SocketAddr| {
         let any: IpAddr = if member.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -50,7 +50,7 @@ fn address_towards(url: &ClusterUrl) -> Result<SocketAddr, Failure> {
 }
 
 /// Creates a certificate and starts the peer server. Returns its address and the certificate.
-fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String), Failure> {
+fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String)> {
     let node = Arc::clone(&elector.node);
     let listen = node.options.url.peer.map_or_else(|| address_towards(&node.options.url), Ok)?;
     let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
@@ -83,7 +83,7 @@ impl ClusterService {
         options: &ClusterOptions,
         state: &Arc<DaemonState>,
         sessions: Sessions,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         let volume = state.volume()?;
         let node = Arc::new(Node::new(options.clone(), volume.identity.id)?);
         let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions));
@@ -117,7 +117,7 @@ impl ClusterService {
 
     /// Starts to take part in elections, and waits briefly for a leader. Returns a description of
     /// the result for the user.
-    pub fn start_elections(&self) -> Result<String, Failure> {
+    pub fn start_elections(&self) -> Result<String> {
         let (elector, node) = (Arc::clone(&self.elector), &self.elector.node);
         elector.follow_keys().map_err(failed)?;
         Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;

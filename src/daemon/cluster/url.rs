@@ -9,6 +9,7 @@ use url::Url;
 
 use crate::backends::http_client;
 use crate::runtime::SecretSource;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_seconds;
 use crate::types::printable;
 
@@ -37,46 +38,51 @@ pub(crate) struct ClusterUrl {
 }
 
 /// Checks the name of a cluster or a node, which is part of etcd keys.
-pub(super) fn check_name(what: &str, name: &str) -> Result<String, String> {
+pub(super) fn check_name(what: &str, name: &str) -> Result<String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(name.to_owned());
     }
-    Err(format!(
+    Err(usage(format!(
         "the {what} name `{}` must be 1 to {MAX_NAME_BYTES} letters, digits, `.`, `_` or `-`",
         printable(name)
-    ))
+    )))
 }
 
-fn endpoint(scheme: &str, host: &str) -> Result<Url, String> {
+fn endpoint(scheme: &str, host: &str) -> Result<Url> {
     let has_port = host.rsplit(']').next().is_some_and(|rest| rest.contains(':'));
     let port = if has_port { String::new() } else { format!(":{DEFAULT_PORT}") };
     let parsed = Url::parse(&format!("{scheme}://{host}{port}/"));
-    parsed.map_err(|error| format!("etcd member `{}`: {error}", printable(host)))
+    parsed.map_err(|error| usage(format!("etcd member `{}`: {error}", printable(host))))
 }
 
-fn absolute(key: &str, value: &str) -> Result<PathBuf, String> {
+fn absolute(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     let relative = || format!("{key}={}: use an absolute path", printable(value));
-    path.is_absolute().then_some(path).ok_or_else(relative)
+    path.is_absolute().then_some(path).ok_or_else(relative).map_err(usage)
 }
 
-fn peer_address(value: &str) -> Result<SocketAddr, String> {
+fn peer_address(value: &str) -> Result<SocketAddr> {
     let address = value.parse().or_else(|_| value.parse().map(|ip| SocketAddr::new(ip, 0)));
     address.ok().filter(|address| !address.ip().is_unspecified()).ok_or_else(|| {
-        format!(
+        usage(format!(
             "peer={}: expected the IP:PORT at which other nodes reach this one",
             printable(value)
-        )
+        ))
     })
 }
 
-fn lease(value: &str) -> Result<Duration, String> {
-    let seconds = parse_seconds(value).map_err(|error| format!("lease=: {error}"))?.as_secs();
+fn lease(value: &str) -> Result<Duration> {
+    let seconds =
+        parse_seconds(value).map_err(|error| usage(format!("lease=: {error}")))?.as_secs();
     if LEASE_SECONDS.contains(&seconds) {
         return Ok(Duration::from_secs(seconds));
     }
-    Err(format!("lease= must be {} to {} seconds", LEASE_SECONDS.start(), LEASE_SECONDS.end()))
+    Err(usage(format!(
+        "lease= must be {} to {} seconds",
+        LEASE_SECONDS.start(),
+        LEASE_SECONDS.end()
+    )))
 }
 
 impl FromStr for ClusterUrl {

@@ -11,11 +11,11 @@ use crate::admin::{conflict, gc};
 use crate::config::{Config, LocalChange};
 use crate::content::Profile;
 use crate::daemon::status_json;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backend::migration::DrainBackend;
 use crate::protocol::operations::conflict::{CompareConflict, Difference};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass};
 use crate::runtime::Shutdown;
+use crate::types::error::{ErrorCode, Failure, Result};
 use crate::volume::Volume;
 use crate::volume::backend::connect::parse_backends;
 use crate::volume::startup::{Intent, StartOptions};
@@ -214,7 +214,7 @@ impl Model {
     fn drill(&mut self, source: usize, expected: &BTreeSet<u64>) -> Result<(), String> {
         self.drills += 1;
         let failed = |failure: Failure| format!("a recovery from b{source} fails: {failure}");
-        let dir = self.recover_from(source).map_err(failed)?;
+        let dir = self.recover_from(source).map_err(|error| failed(error.into()))?;
         let mode = VolumeMode { read_only: true, ..VolumeMode::default() };
         let volume = Volume::open(&dir, &mode).map_err(failed)?;
         let read = |file: &u64| (*file, site::reads_back(&volume, *file));
@@ -226,10 +226,10 @@ impl Model {
         })
     }
 
-    fn recover_from(&mut self, backend: usize) -> Result<PathBuf, Failure> {
+    fn recover_from(&mut self, backend: usize) -> Result<PathBuf> {
         let (dir, from) = (self.site.new_volume_folder(), self.site.url(backend));
         let options = RecoverOptions { from, volume_id: None, local: LocalChange::default() };
-        Volume::recover(&dir, &options).map(|_| dir)
+        Ok(Volume::recover(&dir, &options).map(|_| dir)?)
     }
 
     fn change_backends(&mut self) {
@@ -472,7 +472,7 @@ impl Model {
             self.change_backends();
             (Difference::OnlyMine, conflict::keep_theirs(&self.folders[folder].dir, id.as_ref()))
         };
-        let was_refused = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Busy);
+        let was_refused = result.as_ref().is_err_and(|error| error.code == ErrorCode::Busy);
         for lost in comparison.differences.iter().filter(|one| one.difference == loser) {
             if !was_refused {
                 self.ledger.give_up(lost.path.trim_start_matches('/').parse().unwrap());

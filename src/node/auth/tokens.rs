@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use super::credentials::token_digest;
 use crate::backends::peer::wire::Role;
 use crate::runtime::key_file;
+use crate::types::error::{Result, usage};
 
 /// Minimum token length. Shorter tokens could be guessed.
 const MIN_TOKEN_CHARS: usize = 16;
@@ -18,7 +19,7 @@ impl Tokens {
     ///
     /// # Errors
     /// Returns the line number and the problem. The message never includes a token.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self> {
         let mut tokens = HashMap::new();
         for (number, line) in key_file::content_lines(text) {
             let (role, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
@@ -26,23 +27,28 @@ impl Tokens {
                 .into_iter()
                 .find(|known| known.as_str().eq_ignore_ascii_case(role))
                 .ok_or_else(|| {
-                    format!("line {number}: expected a role (read, write or admin) and a token")
+                    usage(format!(
+                        "line {number}: expected a role (read, write or admin) and a token"
+                    ))
                 })?;
-            let token = key_file::value(rest).map_err(|cause| format!("line {number}: {cause}"))?;
+            let token =
+                key_file::value(rest).map_err(|cause| usage(format!("line {number}: {cause}")))?;
             if token.is_empty() || token.starts_with('#') || token.contains(char::is_whitespace) {
-                return Err(format!("line {number}: expected exactly one token after the role"));
+                return Err(usage(format!(
+                    "line {number}: expected exactly one token after the role"
+                )));
             }
             if token.len() < MIN_TOKEN_CHARS {
-                return Err(format!(
+                return Err(usage(format!(
                     "line {number}: a token needs at least {MIN_TOKEN_CHARS} characters; generate one with `openssl rand -hex 32`"
-                ));
+                )));
             }
             if tokens.insert(token_digest(token), role).is_some() {
-                return Err(format!("line {number}: duplicate token"));
+                return Err(usage(format!("line {number}: duplicate token")));
             }
         }
         if tokens.is_empty() {
-            return Err("the file contains no tokens; add a line `admin TOKEN`".to_owned());
+            return Err(usage("the file contains no tokens; add a line `admin TOKEN`"));
         }
         Ok(Self(tokens))
     }
@@ -78,7 +84,10 @@ mod tests {
             ("read 0123456789abcdef\nadmin 0123456789abcdef", "line 2"),
         ] {
             let error = Tokens::parse(bad).unwrap_err();
-            assert!(error.contains(hint) && !error.contains("0123456789"), "{bad}: {error}");
+            assert!(
+                error.to_string().contains(hint) && !error.to_string().contains("0123456789"),
+                "{bad}: {error}"
+            );
         }
     }
 }

@@ -16,10 +16,10 @@ use crate::archive::backup::prune::Pruned;
 use crate::archive::backup::repository::Encryption;
 use crate::archive::backup::restore::Restored;
 use crate::archive::backup::retention::Retention;
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::protocol::request::{Request, request};
 use crate::runtime::{Clock, SystemClock};
 use crate::types::ByteSize;
+use crate::types::error::{Error, ErrorCode, Result, usage};
 use crate::types::input::time::rfc3339;
 use crate::types::macros::named_enum;
 
@@ -39,7 +39,7 @@ impl Request for CreateBackup {
     const NAME: &'static str = "backup_create";
     type Response = Created;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         if self.options.split.is_some_and(|split| split < MIN_SPLIT) {
             return Err(usage(format!("--split must be at least {}", ByteSize(MIN_SPLIT))));
         }
@@ -286,7 +286,7 @@ pub(crate) struct ImportedBackup {
     pub warnings: Problems,
 }
 
-impl From<BackupError> for Failure {
+impl From<BackupError> for Error {
     fn from(error: BackupError) -> Self {
         let code = match error {
             BackupError::Usage(_) => ErrorCode::Usage,
@@ -295,7 +295,7 @@ impl From<BackupError> for Failure {
             BackupError::Damaged(_) => ErrorCode::Damaged,
             _ => ErrorCode::Failed,
         };
-        Self::new(code, error.to_string())
+        Self::from_source(code, error)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::{Request, request};
 use crate::replication::Collected;
+use crate::types::error::{Result, usage};
 
 /// Reports or deletes unreferenced blocks in the local store and on the backends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ impl Request for CollectGarbage {
     const NAME: &'static str = "gc";
     type Response = GcReport;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         if self.no_grace && !self.run {
             return Err(usage("--no-grace requires --run"));
         }

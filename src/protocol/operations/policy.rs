@@ -5,10 +5,10 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::metadata::{CopyRecord, PinState};
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::{Request, request};
 use crate::replication::{BackendState, Policy, ReplicationStatus};
 use crate::types::FileKind;
+use crate::types::error::{Result, usage};
 
 /// Returns the policy of a path, a named policy, or the volume's policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ impl Request for SetPolicy {
     const NAME: &'static str = "policy_set";
     type Response = PolicyChange;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         if self.dry_run && self.path.is_some() {
             return Err(usage("only a change to the volume's own policy can be previewed"));
         }
@@ -295,7 +295,7 @@ pub(crate) struct Placement {
     pub id: String,
     /// Health of the backend. Null for the local store.
     pub state: Option<BackendState>,
-    /// Failure domain.
+    /// Error domain.
     pub domain: String,
     /// Storage tier, if any.
     pub tier: Option<String>,
@@ -423,7 +423,7 @@ pub struct ExplainedPlace {
     /// Health of the backend. Null for the local store.
     #[schema(value_type = Option<String>)]
     pub state: Option<BackendState>,
-    /// Failure domain.
+    /// Error domain.
     pub domain: String,
     /// Storage tier, if any.
     pub tier: Option<String>,

@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::{Request, request};
+use crate::types::error::{Result, usage};
 
 /// The largest [`CompareTrees::limit`].
 pub(crate) const MAX_CHANGES: u32 = 200_000;
@@ -35,7 +35,7 @@ impl Request for CompareTrees {
     const NAME: &'static str = "diff";
     type Response = Differences;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         if self.limit > MAX_CHANGES {
             return Err(usage(format!("the limit can be at most {MAX_CHANGES}")));
         }
@@ -64,7 +64,7 @@ impl Request for RestorePath {
     const NAME: &'static str = "restore";
     type Response = RestoredPath;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         if self.delete && self.to.is_some() {
             return Err(usage("delete applies only to a restore in place; omit the destination"));
         }

@@ -7,10 +7,10 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::wire::{Envelope, Response, VERSION, short_path};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{Message, encode};
+use crate::types::error::{Failure, Result, failed};
 
 /// Sends a command to the volume's daemon. Returns `None` if no daemon is running.
 ///
@@ -22,7 +22,9 @@ pub fn connect(
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Option<Result<Value, Failure>> {
     let stream = open(volume)?;
-    Some(encode(command).and_then(|request| exchange(&stream, request, progress, &mut |_| true)))
+    let result =
+        encode(command).and_then(|request| exchange(&stream, request, progress, &mut |_| true));
+    Some(result.map_err(Failure::from))
 }
 
 /// Sends a streaming command and passes each value to `item`, until `item` returns `false` or the
@@ -36,7 +38,8 @@ pub fn connect_stream(
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Option<Result<Value, Failure>> {
     let stream = open(volume)?;
-    Some(encode(command).and_then(|request| exchange(&stream, request, &mut |_| {}, item)))
+    let result = encode(command).and_then(|request| exchange(&stream, request, &mut |_| {}, item));
+    Some(result.map_err(Failure::from))
 }
 
 /// Sends a request to the volume's daemon. Returns `None` if no daemon is running. The response is
@@ -46,7 +49,7 @@ pub(crate) fn send(
     message: &Message,
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
-) -> Option<Result<Value, Failure>> {
+) -> Option<Result<Value>> {
     Some(exchange(&open(volume)?, message.to_wire(), progress, item))
 }
 
@@ -60,21 +63,16 @@ fn exchange(
     request: Value,
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
-) -> Result<Value, Failure> {
+) -> Result<Value> {
     let broken = |error: std::io::Error| {
-        Failure::new(
-            ErrorCode::Failed,
-            format!("lost the connection to the daemon ({error}); see daemon.log in the volume"),
-        )
+        failed(format!("lost the connection to the daemon ({error}); see daemon.log in the volume"))
     };
-    let mut line = serde_json::to_vec(&Envelope { version: VERSION, request })
-        .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
+    let mut line = serde_json::to_vec(&Envelope { version: VERSION, request }).map_err(failed)?;
     line.push(b'\n');
     stream.write_all(&line).map_err(broken)?;
     for line in BufReader::new(stream).lines() {
-        let response: Response = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
-            Failure::new(ErrorCode::Failed, format!("cannot decode the daemon's response: {e}"))
-        })?;
+        let response: Response = serde_json::from_str(&line.map_err(broken)?)
+            .map_err(|e| failed(format!("cannot decode the daemon's response: {e}")))?;
         match response {
             Response::Progress(report) => progress(report),
             Response::Item(value) => {

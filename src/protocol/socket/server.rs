@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::wire::{Envelope, Response, VERSION, short_path};
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
 use crate::protocol::request::Message;
 use crate::runtime::Worker;
+use crate::types::error::usage;
 
 /// Maximum number of concurrent connections. Further ones are closed immediately.
 const MAX_CONNECTIONS: usize = 32;
@@ -76,8 +76,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
     let request: Envelope = match serde_json::from_str(&line) {
         Ok(request) => request,
         Err(error) => {
-            let failure =
-                Failure::new(ErrorCode::Usage, format!("cannot decode the request: {error}"));
+            let failure = usage(format!("cannot decode the request: {error}"));
             return send(stream, &Response::Error(failure));
         }
     };
@@ -87,7 +86,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
              the same cairn version for both",
             request.version
         );
-        return send(stream, &Response::Error(Failure::new(ErrorCode::Usage, text)));
+        return send(stream, &Response::Error(usage(text)));
     }
     let message = match Message::from_wire(request.request) {
         Ok(message) => message,

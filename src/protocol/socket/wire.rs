@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::ProgressReport;
+use crate::types::error::Error;
 
 /// Version of the wire protocol.
 pub(super) const VERSION: u32 = 1;
@@ -25,7 +25,7 @@ pub(super) enum Response {
     Progress(ProgressReport),
     Item(Value),
     Ok(Value),
-    Error(Failure),
+    Error(Error),
 }
 
 /// Returns a short path to the socket, valid while the returned directory stays open. A socket

@@ -4,6 +4,7 @@
 //! The *canonical* form, which is the stored one, has only commas between pairs and slashes between
 //! items.
 
+use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
 
 const LIST_KEYS: [&str; 4] = ["weights", "prefer", "exclude", "tiers"];
@@ -27,7 +28,7 @@ pub fn split_rule(rule: &str) -> (Option<&str>, &str) {
 }
 
 /// Splits `text`, which has no policy name, into pairs. A key may occur more than once.
-pub(super) fn pairs(text: &str) -> Result<Vec<Pair>, String> {
+pub(super) fn pairs(text: &str) -> Result<Vec<Pair>> {
     let mut pairs: Vec<Pair> = Vec::new();
     for segment in unquoted(text).split(SEPARATORS) {
         let mut bounds = key_offsets(segment);
@@ -39,9 +40,9 @@ pub(super) fn pairs(text: &str) -> Result<Vec<Pair>, String> {
                 list.value.extend(["/", &canonical_value(&list.key, loose)]);
             }
             _ => {
-                return Err(format!(
+                return Err(usage(format!(
                     "`{loose}` is not key=value, as in min=2,target=3,max=5,level=QUORUM"
-                ));
+                )));
             }
         }
         for range in bounds.windows(2) {
@@ -87,7 +88,7 @@ fn canonical_value(key: &str, value: &str) -> String {
 
 /// Fails if `text` gives one key two different values. Stored policies are exempt: there, the last
 /// value applies.
-pub(super) fn refuse_duplicates(text: &str) -> Result<(), String> {
+pub(super) fn refuse_duplicates(text: &str) -> Result<()> {
     let pairs = pairs(text)?;
     for (index, Pair { key, value }) in pairs.iter().enumerate() {
         let differs = |other: &&Pair| other.key == *key && !other.value.eq_ignore_ascii_case(value);
@@ -98,7 +99,9 @@ pub(super) fn refuse_duplicates(text: &str) -> Result<(), String> {
             } else {
                 "keep one".to_owned()
             };
-            return Err(format!("`{key}` is set twice, to `{first}` and to `{value}`; {remedy}"));
+            return Err(usage(format!(
+                "`{key}` is set twice, to `{first}` and to `{value}`; {remedy}"
+            )));
         }
     }
     Ok(())

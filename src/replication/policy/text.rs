@@ -9,6 +9,7 @@ use super::syntax::{Pair, pairs, refuse_duplicates};
 use super::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
 };
+use crate::types::error::{Error, Result, usage};
 use crate::types::input::duration::parse_duration;
 use crate::types::input::word::{closest, keyword};
 use crate::types::{BackendId, printable};
@@ -56,65 +57,72 @@ const CLOCKS: &[(&str, TierClock)] = &[("age", TierClock::Age), ("access", TierC
 const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, strategy, weights, prefer, exclude or tiers";
 
 /// Looks up a keyword, ignoring case. The error lists the accepted keywords.
-fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T, String> {
+fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T> {
     let found = words.iter().find(|(name, _)| keyword(name) == keyword(word));
-    found.map(|(_, value)| *value).ok_or_else(|| {
-        let names: Vec<&str> =
-            words.iter().map(|(name, _)| *name).filter(|name| *name != "LOCAL").collect();
-        let (last, first) = names.split_last().unwrap_or((&"", &[]));
-        format!("{key}={word}: use {} or {last}", first.join(", "))
-    })
+    found
+        .map(|(_, value)| *value)
+        .ok_or_else(|| {
+            let names: Vec<&str> =
+                words.iter().map(|(name, _)| *name).filter(|name| *name != "LOCAL").collect();
+            let (last, first) = names.split_last().unwrap_or((&"", &[]));
+            format!("{key}={word}: use {} or {last}", first.join(", "))
+        })
+        .map_err(usage)
 }
 
 fn word_of<T: Copy + PartialEq>(value: T, words: &[(&'static str, T)]) -> &'static str {
     words.iter().find(|(_, known)| *known == value).map_or("", |(name, _)| name)
 }
 
-fn count(key: &str, value: &str) -> Result<u8, String> {
+fn count(key: &str, value: &str) -> Result<u8> {
     match value.parse::<u8>() {
         Ok(n) if (1..=MAX_COPIES).contains(&n) => Ok(n),
-        _ => Err(format!("{key}={value}: expected a number from 1 to {MAX_COPIES}")),
+        _ => Err(usage(format!("{key}={value}: expected a number from 1 to {MAX_COPIES}"))),
     }
 }
 
-fn backend(key: &str, id: &str) -> Result<BackendId, String> {
-    id.parse().map_err(|e| format!("{key}: {e}"))
+fn backend(key: &str, id: &str) -> Result<BackendId> {
+    id.parse().map_err(|e| usage(format!("{key}: {e}")))
 }
 
 /// Parses a backend list such as `a/b`, which may be empty.
-fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>, String> {
+fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>> {
     let ids: Result<BTreeSet<_>, _> =
         value.split('/').filter(|id| !id.is_empty()).map(|id| backend(key, id)).collect();
     let ids = ids?;
     match ids.len() {
-        n if n > MAX_BACKENDS => Err(format!("{key}: {n} backends; at most {MAX_BACKENDS}")),
+        n if n > MAX_BACKENDS => Err(usage(format!("{key}: {n} backends; at most {MAX_BACKENDS}"))),
         _ => Ok(ids),
     }
 }
 
 /// Parses a weight list such as `a:3/b:1`, which may be empty.
-fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>, String> {
+fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
     let mut weights = BTreeMap::new();
     for part in value.split('/').filter(|part| !part.is_empty()) {
         let bad = || {
-            format!("weights: `{part}` is not BACKEND:NUMBER (0 to {MAX_WEIGHT}), as in a:3/b:1")
+            usage(format!(
+                "weights: `{part}` is not BACKEND:NUMBER (0 to {MAX_WEIGHT}), as in a:3/b:1"
+            ))
         };
         let (id, weight) = part.split_once(':').ok_or_else(bad)?;
         let weight = weight.parse().ok().filter(|n| *n <= MAX_WEIGHT).ok_or_else(bad)?;
         if weights.insert(backend("weights", id)?, weight).is_some() {
-            return Err(format!("weights: `{id}` is listed twice"));
+            return Err(usage(format!("weights: `{id}` is listed twice")));
         }
     }
     match weights.len() {
-        n if n > MAX_BACKENDS => Err(format!("weights: {n} backends; at most {MAX_BACKENDS}")),
+        n if n > MAX_BACKENDS => {
+            Err(usage(format!("weights: {n} backends; at most {MAX_BACKENDS}")))
+        }
         _ => Ok(weights),
     }
 }
 
-fn age_of(text: &str) -> Result<Duration, String> {
+fn age_of(text: &str) -> Result<Duration> {
     let age = parse_duration(text)?;
     if age.subsec_nanos() > 0 {
-        return Err(format!("`{text}`: use whole seconds"));
+        return Err(usage(format!("`{text}`: use whole seconds")));
     }
     Ok(age)
 }
@@ -132,14 +140,14 @@ fn age_text(age: Duration) -> String {
 }
 
 /// Parses a tier rule such as `ssd:1:until=30d` or `archive:1:after=90d:by=access`.
-fn tier(text: &str) -> Result<TierRule, String> {
+fn tier(text: &str) -> Result<TierRule> {
     let mut parts = text.split(':');
     let (name, copies) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     if name.is_empty() || name.len() > MAX_TIER_NAME_BYTES || !name.bytes().all(allowed) {
-        return Err(format!(
+        return Err(usage(format!(
             "tiers: `{text}` does not begin with the name of a tier, as in ssd:1:until=30d/disk:2"
-        ));
+        )));
     }
     let copies = count(&format!("tiers: {name}"), copies)?;
     let mut rule = TierRule {
@@ -150,27 +158,27 @@ fn tier(text: &str) -> Result<TierRule, String> {
         by: TierClock::Age,
     };
     for part in parts {
-        let of_tier = |reason: String| format!("tiers: {name}: {reason}");
+        let of_tier = |reason: Error| usage(format!("tiers: {name}: {reason}"));
         let option = part.split_once('=').map(|(key, value)| (keyword(key), value));
         match option.as_ref().map(|(key, value)| (key.as_str(), *value)) {
             Some(("after", value)) => rule.after = age_of(value).map_err(of_tier)?,
             Some(("until", value)) => rule.until = Some(age_of(value).map_err(of_tier)?),
             Some(("by", value)) => rule.by = value_of("by", value, CLOCKS).map_err(of_tier)?,
             _ => {
-                return Err(of_tier(format!(
+                return Err(of_tier(usage(format!(
                     "`{part}` is not after=TIME, until=TIME or by=age|access"
-                )));
+                ))));
             }
         }
     }
     Ok(rule)
 }
 
-fn tiers(value: &str) -> Result<Vec<TierRule>, String> {
+fn tiers(value: &str) -> Result<Vec<TierRule>> {
     let rules: Vec<TierRule> =
         value.split('/').filter(|part| !part.is_empty()).map(tier).collect::<Result<_, _>>()?;
     match rules.len() {
-        n if n > MAX_TIERS => Err(format!("tiers: {n} tiers; at most {MAX_TIERS}")),
+        n if n > MAX_TIERS => Err(usage(format!("tiers: {n} tiers; at most {MAX_TIERS}"))),
         _ => Ok(rules),
     }
 }
@@ -219,9 +227,9 @@ impl Policy {
             return Err(InvalidPolicy { text: "...".into(), reason });
         }
         let mut policy = self.clone();
-        let given = pairs(text).map_err(invalid)?;
+        let given = pairs(text).map_err(|error| invalid(error.into()))?;
         for Pair { key, value } in &given {
-            policy.set(key, value).map_err(invalid)?;
+            policy.set(key, value).map_err(|error| invalid(error.into()))?;
         }
         let problem = policy.unordered_counts(&given).or_else(|| policy.inconsistency());
         problem.map_or(Ok(policy), |reason| Err(invalid(reason)))
@@ -232,12 +240,12 @@ impl Policy {
     pub(crate) fn overridden_by_input(&self, text: &str) -> Result<Self, InvalidPolicy> {
         if text.len() <= MAX_TEXT_BYTES {
             refuse_duplicates(text)
-                .map_err(|reason| InvalidPolicy { text: printable(text), reason })?;
+                .map_err(|reason| InvalidPolicy { text: printable(text), reason: reason.into() })?;
         }
         self.overridden_by(text)
     }
 
-    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+    fn set(&mut self, key: &str, value: &str) -> Result<()> {
         match key {
             "min" => self.min = count(key, value)?,
             "target" => self.target = count(key, value)?,
@@ -255,7 +263,7 @@ impl Policy {
                 let known = self.parts().map(|(known, _)| known);
                 let guess = closest(key, known).map(|key| format!(" (did you mean `{key}`?)"));
                 let guess = guess.unwrap_or_default();
-                return Err(format!("`{key}` is not a policy key{guess}: use {KEYS}"));
+                return Err(usage(format!("`{key}` is not a policy key{guess}: use {KEYS}")));
             }
         }
         Ok(())

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use nix::unistd::{Gid, Uid, User as Entry, getgrouplist};
 use parking_lot::Mutex;
 
+use crate::types::error::{Result, usage};
+
 /// Lifetime of a cache entry. It is short so that changes in group membership apply quickly.
 const CACHE_TTL: Duration = Duration::from_mins(1);
 /// Maximum number of cached users.
@@ -44,15 +46,16 @@ impl User {
         Ok(user)
     }
 
-    fn look_up(name: &str) -> Result<Self, String> {
-        let of_machine = |error: nix::Error| format!("user `{name}`: {error}");
+    fn look_up(name: &str) -> Result<Self> {
+        let of_machine = |error: nix::Error| usage(format!("user `{name}`: {error}"));
         let by_name = Entry::from_name(name).map_err(of_machine)?;
         let entry = match (by_name, name.parse()) {
             (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(of_machine)?,
             (found, _) => found,
         };
-        let entry = entry.ok_or_else(|| format!("no user named `{name}` on this machine"))?;
-        let called = CString::new(entry.name).map_err(|error| error.to_string())?;
+        let entry =
+            entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?;
+        let called = CString::new(entry.name).map_err(usage)?;
         let all = getgrouplist(&called, entry.gid).map_err(of_machine)?;
         let others = all.into_iter().filter(|gid| *gid != entry.gid);
         let groups = std::iter::once(entry.gid).chain(others).map(Gid::as_raw).collect();

@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 
+use crate::types::error::{Result, usage};
+
 /// Parses `IP:PORT` or `localhost:PORT`. The `http://` form that Cairn prints is accepted too. No
 /// name is looked up, so the result cannot change between two starts.
-pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr> {
     let lower = text.trim().to_ascii_lowercase();
     let address = lower.strip_prefix("http://").map_or(&*lower, |rest| rest.trim_end_matches('/'));
     let address = match address.strip_prefix("localhost:") {
@@ -12,10 +14,10 @@ pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
         None => address.to_owned(),
     };
     address.parse().map_err(|_| {
-        format!(
+        usage(format!(
             "`{}` is not a listen address: use ADDRESS:PORT with an IP address or localhost, such \
              as 127.0.0.1:7182",
             text.trim()
-        )
+        ))
     })
 }

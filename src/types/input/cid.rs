@@ -2,6 +2,7 @@
 
 use url::Url;
 
+use crate::types::error::{Result, usage};
 use crate::types::text::printable;
 use crate::types::wide_cid::WideCid;
 
@@ -38,15 +39,15 @@ pub(crate) fn is_cid_reference(text: &str) -> bool {
 }
 
 /// Parses a CID. A path below it is an error, because it names other content.
-pub(crate) fn parse_cid(text: &str) -> Result<WideCid, String> {
+pub(crate) fn parse_cid(text: &str) -> Result<WideCid> {
     match split(trimmed(text)) {
         Some((id, path)) if path.is_empty() => Ok(id),
-        Some((id, path)) => Err(format!(
+        Some((id, path)) => Err(usage(format!(
             "`{}` names the path `{}` below {id}; give the CID of that entry, or its path in the mount",
             printable(text),
             printable(&path)
-        )),
-        None => Err(format!("`{}` is not a valid CID", printable(text))),
+        ))),
+        None => Err(usage(format!("`{}` is not a valid CID", printable(text)))),
     }
 }
 
@@ -83,7 +84,9 @@ mod tests {
     #[test]
     fn path_below_a_cid_is_not_ignored() {
         let text = format!("ipfs://{}/a/b", cid::of_raw(b""));
-        assert!(is_cid_reference(&text) && parse_cid(&text).unwrap_err().contains("`a/b`"));
+        assert!(
+            is_cid_reference(&text) && parse_cid(&text).unwrap_err().to_string().contains("`a/b`")
+        );
         assert!(!is_cid_reference("photos/a") && parse_cid("/ipfs/").is_err());
     }
 }

@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use super::number::{AMBIGUOUS_COMMA, parse_count};
+use crate::types::error::{Result, usage};
 
 const SYNTAX: &str = "use a number and a unit, as in 90s, 15m, 2h or 7d";
 
 /// Parses a duration with units, such as `90s`, `1.5 Hours` or `1h 30m`. Units ignore case, except
 /// that `M` is months and `m` is minutes.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     let text = text.trim();
-    duration(text).map_err(|cause| format!("`{text}` is not a duration: {cause}"))
+    duration(text).map_err(|cause| usage(format!("`{text}` is not a duration: {cause}")))
 }
 
 /// Like [`parse_duration`], for a setting whose unit is seconds: a bare number is accepted.
-pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
     if text.contains(char::is_alphabetic) || text.trim().is_empty() {
         return parse_duration(text);
     }

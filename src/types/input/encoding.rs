@@ -1,19 +1,21 @@
 //! Decodes text files as editors save them.
 
+use crate::types::error::{Result, usage};
+
 /// Decodes UTF-8 or UTF-16, drops a byte order mark, and converts CRLF and CR line ends to LF. The
 /// error never quotes the text, which may be a credential.
-pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Result<String> {
     let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes).map_err(usage)?,
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes).map_err(usage)?,
         _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
             let valid = &bytes[..error.utf8_error().valid_up_to()];
             let line = valid.split(|byte| *byte == b'\n').count();
-            format!("line {line}: the text is not UTF-8; save the file as UTF-8")
+            usage(format!("line {line}: the text is not UTF-8; save the file as UTF-8"))
         })?,
     };
     if text.contains('\0') {
-        return Err("it contains NUL bytes; save the file as UTF-8 text".into());
+        return Err(usage("it contains NUL bytes; save the file as UTF-8 text"));
     }
     // Concatenated files have a byte order mark at the start of a later line.
     let text = text.replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{feff}", "\n");

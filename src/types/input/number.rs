@@ -1,5 +1,7 @@
 //! Parses numbers with a decimal point and thousands separators.
 
+use crate::types::error::{Result, usage};
+
 pub(super) const AMBIGUOUS_COMMA: &str =
     "the comma is ambiguous; write decimals with a point (1.5) and thousands without a separator";
 const AMBIGUOUS_POINT: &str =
@@ -76,23 +78,28 @@ fn is_separator(character: char) -> bool {
 }
 
 /// Parses a whole number, such as `1800` or `41,203`.
-pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_count(text: &str) -> Result<u64> {
     let text = text.trim();
-    Decimal::parse(text, false).and_then(|number| number.times(1)).map_err(|cause| match cause {
-        NOT_A_NUMBER | "expected a whole number" => format!("`{text}` is not a whole number"),
-        cause => format!("`{text}` is not a valid number: {cause}"),
-    })
+    Decimal::parse(text, false)
+        .and_then(|number| number.times(1))
+        .map_err(|cause| match cause {
+            NOT_A_NUMBER | "expected a whole number" => format!("`{text}` is not a whole number"),
+            cause => format!("`{text}` is not a valid number: {cause}"),
+        })
+        .map_err(usage)
 }
 
 /// Parses an amount of money, such as `12.50`, into millionths.
-pub(crate) fn parse_amount(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_amount(text: &str) -> Result<u64> {
     let text = text.trim();
     let parsed = Decimal::parse(text, true).and_then(|number| {
         let is_exact = (number.numerator * 1_000_000).is_multiple_of(number.denominator);
         if is_exact { number.times(1_000_000) } else { Err("it has more than six decimal places") }
     });
-    parsed.map_err(|cause| match cause {
-        NOT_A_NUMBER => format!("`{text}` is not an amount such as 12.50, without a currency"),
-        cause => format!("`{text}` is not a valid amount: {cause}"),
-    })
+    parsed
+        .map_err(|cause| match cause {
+            NOT_A_NUMBER => format!("`{text}` is not an amount such as 12.50, without a currency"),
+            cause => format!("`{text}` is not a valid amount: {cause}"),
+        })
+        .map_err(usage)
 }

@@ -1,6 +1,7 @@
 //! Parses sizes and transfer rates.
 
 use super::number::Decimal;
+use crate::types::error::{Result, usage};
 
 pub(crate) const SIZE_SYNTAX: &str =
     "use a number with B, KB, KiB, MB, MiB, GB, GiB, TB, TiB, PB or PiB, such as 1.5TiB";
@@ -37,7 +38,7 @@ pub(crate) fn size_in_bytes(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Parses a rate into bytes per second: a size with an optional `/s`, or bits as in `100Mbit/s`.
-pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     let text = text.trim();
     let lower = text.to_ascii_lowercase();
     let size = match lower.split_once('/') {
@@ -51,9 +52,11 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     } else {
         size_in_bytes(size)
     };
-    bytes.map_err(|cause| {
-        let cause =
-            if cause == SIZE_SYNTAX { "use a size per second, such as 10MiB/s" } else { cause };
-        format!("`{text}` is not a rate: {cause}")
-    })
+    bytes
+        .map_err(|cause| {
+            let cause =
+                if cause == SIZE_SYNTAX { "use a size per second, such as 10MiB/s" } else { cause };
+            format!("`{text}` is not a rate: {cause}")
+        })
+        .map_err(usage)
 }

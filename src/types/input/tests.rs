@@ -64,8 +64,8 @@ fn rates_are_bytes_per_second() {
         assert_eq!(parse_rate(text), Ok(10 << 20), "{text}");
     }
     assert_eq!(parse_rate("100 Mbit/s"), Ok(12_500_000));
-    assert!(parse_rate("100Mbps").unwrap_err().contains("bits or bytes"));
-    assert!(parse_rate("1GB/h").unwrap_err().contains("per second"));
+    assert!(parse_rate("100Mbps").unwrap_err().to_string().contains("bits or bytes"));
+    assert!(parse_rate("1GB/h").unwrap_err().to_string().contains("per second"));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn durations_are_read_as_typed() {
         ("", "a number and a unit"),
     ] {
         let error = parse_duration(text).unwrap_err();
-        assert!(error.contains(cause), "{error}");
+        assert!(error.to_string().contains(cause), "{error}");
     }
     for (text, millis) in [("900", 900_000), ("86,400", 86_400_000), ("1.5", 1500), ("1m", 60_000)]
     {
@@ -137,7 +137,7 @@ fn times_are_read_as_typed() {
         ("2026-12-26T06:33:24 01:00", "a date"),
     ] {
         let error = parse_time(text, NOW).unwrap_err();
-        assert!(error.contains(cause), "{error}");
+        assert!(error.to_string().contains(cause), "{error}");
     }
 }
 
@@ -149,8 +149,8 @@ fn paths_are_trimmed_and_expanded() {
     {
         assert_eq!(parse_path_from(text, home), Ok(path.into()), "{text}");
     }
-    assert!(parse_path_from("~you/x", home).unwrap_err().contains("full path"));
-    assert!(parse_path_from("~/x", None).unwrap_err().contains("home directory"));
+    assert!(parse_path_from("~you/x", home).unwrap_err().to_string().contains("full path"));
+    assert!(parse_path_from("~/x", None).unwrap_err().to_string().contains("home directory"));
     assert!(parse_path_from(" ", home).is_err());
 }
 
@@ -163,8 +163,8 @@ fn text_is_decoded_as_saved() {
             assert_eq!(decode_text(bytes).unwrap(), "a=ü\nb\n", "{bytes:?}");
         }
     }
-    assert!(decode_text(b"a\nb=\xfc\n").unwrap_err().starts_with("line 2:"));
-    assert!(decode_text(b"\xff\xfea\0b").unwrap_err().contains("UTF-16"));
+    assert!(decode_text(b"a\nb=\xfc\n").unwrap_err().to_string().starts_with("line 2:"));
+    assert!(decode_text(b"\xff\xfea\0b").unwrap_err().to_string().contains("UTF-16"));
 }
 
 #[test]

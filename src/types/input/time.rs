@@ -6,13 +6,14 @@ use jiff::SignedDuration;
 use jiff::civil::DateTime;
 
 use super::duration::parse_duration;
+use crate::types::error::{Result, usage};
 use crate::types::units::Timestamp;
 
 const DAY_SECONDS: i64 = 86_400;
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// Parses a date, a time, or an age before `now`. A date or time without an offset is in UTC.
-pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
     let text = text.trim();
     let lower = text.to_ascii_lowercase();
     let midnight = now.seconds - now.seconds.rem_euclid(DAY_SECONDS);
@@ -39,13 +40,13 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, String
         ([first, _, _], _) if first.len() <= 2 => {
             "the order of day and month is ambiguous; write the date as YYYY-MM-DD"
         }
-        (_, Err(error)) if error.contains("comma") => super::number::AMBIGUOUS_COMMA,
+        (_, Err(error)) if error.to_string().contains("comma") => super::number::AMBIGUOUS_COMMA,
         _ => {
             "use an age (30m, 2h, 7d), a date (2026-11-22) or a time (2026-11-22T08:00:00Z, \
              2026-11-22 09:00 +01:00)"
         }
     };
-    Err(format!("`{text}` is not a valid time: {cause}"))
+    Err(usage(format!("`{text}` is not a valid time: {cause}")))
 }
 
 /// Parses a date with an optional time and offset, and returns its distance from the Unix epoch.

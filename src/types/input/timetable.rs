@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::str::FromStr;
 
 use super::size::parse_rate;
+use crate::types::error::{Result, usage};
 
 const DAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
@@ -51,27 +52,27 @@ impl Timetable {
     }
 }
 
-fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>, String> {
+fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("off") {
         return Ok(None);
     }
     if text.is_empty() {
-        return Err("a rate is missing; write `off` for no limit, as in 1MiB:off".into());
+        return Err(usage("a rate is missing; write `off` for no limit, as in 1MiB:off"));
     }
     // rclone reads a bare number as KiB per second, and Cairn as bytes.
     if needs_unit && !text.contains(char::is_alphabetic) {
-        return Err(format!(
+        return Err(usage(format!(
             "`{text}` needs a unit; write a rate, UP:DOWN or a timetable {EXAMPLE}"
-        ));
+        )));
     }
     match parse_rate(text)? {
-        0 => Err("a rate of 0 would block all requests; `off` removes the limit".into()),
+        0 => Err(usage("a rate of 0 would block all requests; `off` removes the limit")),
         rate => Ok(Some(rate)),
     }
 }
 
-fn bandwidth(text: &str) -> Result<Bandwidth, String> {
+fn bandwidth(text: &str) -> Result<Bandwidth> {
     let (upload, download) = text.split_once(':').unwrap_or((text, "off"));
     Ok(Bandwidth { upload: rate(upload, true)?, download: rate(download, true)? })
 }
@@ -102,7 +103,7 @@ impl FromStr for Timetable {
         };
         let hour = before_colon.rsplit('-').next().unwrap_or_default().trim();
         if !text.contains(',') || !hour.bytes().all(|byte| byte.is_ascii_digit()) {
-            return bandwidth(text).map(constant);
+            return Ok(bandwidth(text).map(constant)?);
         }
         let mut changes = Vec::new();
         let mut starts = HashSet::new();

@@ -1,11 +1,13 @@
 //! Parses keywords, and suggests the intended one after a typing error.
 
+use crate::types::error::{Result, usage};
+
 /// Parses `true`, `yes`, `on` or `1` and their opposites, in any case.
-pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
+pub(crate) fn parse_bool(text: &str) -> Result<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
         "false" | "no" | "off" | "0" => Ok(false),
-        _ => Err(format!("`{}` is not a boolean: use true or false", text.trim())),
+        _ => Err(usage(format!("`{}` is not a boolean: use true or false", text.trim()))),
     }
 }
 

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
 use self::kernels::Kernel;
+use super::error::{Result, usage};
 
 /// Selects a kernel, and disables the processor's SHA instructions. It exists for benchmarks.
 const VARIABLE: &str = "CAIRN_SHA256";
@@ -32,7 +33,7 @@ struct Strategy {
 
 static STRATEGY: LazyLock<Result<Strategy, String>> = LazyLock::new(|| {
     let name = std::env::var_os(VARIABLE).unwrap_or_default();
-    Strategy::named(&name.to_string_lossy())
+    Ok(Strategy::named(&name.to_string_lossy())?)
 });
 
 impl Strategy {
@@ -55,16 +56,16 @@ impl Strategy {
         Self { batches, min_messages, is_forced: false }
     }
 
-    fn named(name: &str) -> Result<Self, String> {
+    fn named(name: &str) -> Result<Self> {
         if matches!(name, "" | "auto") {
             return Ok(Self::detect());
         }
         let Some(kernel) = Kernel::named(name) else {
             let names = kernels::NAMES.into_iter().filter(|name| Kernel::named(name).is_some());
             let names = names.collect::<Vec<_>>().join(", ");
-            return Err(format!(
+            return Err(usage(format!(
                 "{VARIABLE} is {name:?}, but this processor has only auto, {names}"
-            ));
+            )));
         };
         Ok(Self { batches: Some(kernel), min_messages: MIN_MESSAGES, is_forced: true })
     }
@@ -102,8 +103,8 @@ impl Strategy {
 }
 
 /// Fails if the environment selects a kernel that this processor lacks.
-pub(crate) fn check_environment() -> Result<(), String> {
-    STRATEGY.clone().map(drop)
+pub(crate) fn check_environment() -> Result<()> {
+    STRATEGY.clone().map(drop).map_err(usage)
 }
 
 /// Uses `ring`, which TLS already requires. It is 1.9 times as fast as the `sha2` crate on
@@ -202,6 +203,9 @@ mod tests {
     #[test]
     fn unknown_kernel_is_refused_with_the_choices() {
         let error = Strategy::named("sse").unwrap_err();
-        assert!(error.contains("\"sse\"") && error.contains("scalar"), "{error}");
+        assert!(
+            error.to_string().contains("\"sse\"") && error.to_string().contains("scalar"),
+            "{error}"
+        );
     }
 }

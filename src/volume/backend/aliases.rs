@@ -12,9 +12,9 @@ use std::time::Duration;
 use crate::backends::{Backend, BackendError, BackendSpec};
 use crate::config::{Config, Settings};
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::machine::plus;
 use crate::runtime::Bridge;
+use crate::types::error::{Result, failed};
 use crate::types::{BackendId, Timestamp, cid};
 
 const PROBE_DEADLINE: Duration = Duration::from_secs(15);
@@ -73,7 +73,7 @@ pub(crate) fn merge(
     duplicate: &BackendId,
     keeper: &BackendId,
     now: Timestamp,
-) -> Result<String, Failure> {
+) -> Result<String> {
     let moved = namespace.update_all_contents(&mut |_, record, _| {
         let copy = record.good_copies().find(|copy| copy.backend == *duplicate).cloned();
         record.copies.retain(|copy| copy.backend != *duplicate);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, refuse_overlap};
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::progress::unless_stalled_blocking;
+use crate::types::error::{Result, failed, usage};
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ pub(crate) const PACK_INDEX_DIR: &str = "places";
 pub(crate) fn parse_backends(
     urls: &[String],
     existing: &[BackendSpec],
-) -> Result<Vec<BackendSpec>, Failure> {
+) -> Result<Vec<BackendSpec>> {
     let mut specs = existing.to_vec();
     for url in urls {
         let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
@@ -45,7 +45,7 @@ pub(crate) fn open_backend(
     volume: &Path,
     mountpoint: Option<&Path>,
     create: bool,
-) -> Result<Result<Arc<dyn Backend>, BackendError>, Failure> {
+) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     open_backend_with(spec, (volume, KeyStore::of_volume(volume)), mountpoint, create)
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn open_backend_with(
     (volume, keys): (&Path, KeyStore),
     mountpoint: Option<&Path>,
     create: bool,
-) -> Result<Result<Arc<dyn Backend>, BackendError>, Failure> {
+) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
     let deadline = spec.open_deadline(OPEN_DEADLINE, create);
     let (wanted, volume) = (spec.clone(), volume.to_owned());

@@ -12,31 +12,31 @@ use crate::backends::encryption::passphrase::Passphrase;
 use crate::backends::encryption::state::StateFile;
 use crate::backends::open::open_plain;
 use crate::backends::{BackendError, BackendSpec, ErrorKind};
-use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::runtime::Bridge;
 use crate::runtime::progress::unless_stalled_blocking;
+use crate::types::error::{Error, ErrorCode, Result, usage};
 
 /// Timeout for opening a backend and reading or writing its key files.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Asks for a passphrase or a key. Returns `None` if the user has none to give.
-pub(crate) type Ask<'a> = &'a dyn Fn() -> Result<Option<Credential>, Failure>;
+pub(crate) type Ask<'a> = &'a dyn Fn() -> Result<Option<Credential>>;
 
 /// Takes the credential from the environment.
-pub(crate) fn from_environment() -> Result<Option<Credential>, Failure> {
+pub(crate) fn from_environment() -> Result<Option<Credential>> {
     Passphrase::in_environment()
         .and_then(|found| found.map(Credential::typed).transpose())
         .map_err(usage)
 }
 
 /// Converts an error about keys. A wrong passphrase is a usage error.
-pub(crate) fn key_failure(error: BackendError) -> Failure {
+pub(crate) fn key_failure(error: BackendError) -> Error {
     let code = match error.kind {
         ErrorKind::Invalid | ErrorKind::Denied => ErrorCode::Usage,
         ErrorKind::NotFound => ErrorCode::NotFound,
         _ => ErrorCode::Failed,
     };
-    Failure::new(code, error.message)
+    Error::new(code, error.message)
 }
 
 /// Runs `work` on its own connection to the storage of a backend.
@@ -85,7 +85,7 @@ pub(crate) fn unlock(
     keys: &KeyStore,
     ask: Ask<'_>,
     fingerprint: Option<&str>,
-) -> Result<Option<Vec<Slot>>, Failure> {
+) -> Result<Option<Vec<Slot>>> {
     if keys.load().map_err(key_failure)?.is_some_and(|keyring| files.are_known_to(&keyring)) {
         return Ok(Some(Vec::new()));
     }
@@ -96,7 +96,7 @@ pub(crate) fn unlock(
 }
 
 /// The error for a command that needs a credential and has none.
-pub(crate) fn credential_needed() -> Failure {
+pub(crate) fn credential_needed() -> Error {
     usage(
         "the backend is encrypted, and needs its passphrase or a key\nhint: set CAIRN_PASSPHRASE, or \
          use --passphrase-file, --passphrase-command or --identity",

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use crate::config::Config;
 use crate::metadata::{EventKind, Namespace};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Events, Registry};
 use crate::runtime::failpoint;
 use crate::types::BackendId;
+use crate::types::error::{Result, failed};
 use crate::volume::handle::Volume;
 
 /// The components needed to remove a backend. They stay open until this value is dropped.
@@ -33,7 +33,7 @@ impl Membership {
     ///
     /// A crash may leave rows that refer to the backend. They are ignored, and `add` clears them
     /// before it reuses the id.
-    pub fn forget(&self, id: &BackendId) -> Result<(), Failure> {
+    pub fn forget(&self, id: &BackendId) -> Result<()> {
         let _alone = self.registry.arrange();
         let mut specs = self.registry.specs();
         specs.retain(|spec| spec.id != *id);
@@ -48,7 +48,7 @@ impl Membership {
 }
 
 /// Durably deletes the replica records and the state of backend `id`.
-pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
+pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
     namespace.forget_backend(id).map_err(failed)?;
     namespace.set_backend_record(id, None).map_err(failed)?;
     namespace.engine().persist().map_err(failed)

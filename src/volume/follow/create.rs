@@ -4,9 +4,9 @@ use std::path::Path;
 
 use crate::backends::BackendSpec;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{Follower, PATCH_FILE, load_head};
 use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{Result, failed, not_found, usage};
 use crate::volume::backend::keys::Ask;
 use crate::volume::create::{prepare_folder, write_settings};
 use crate::volume::identity::{Identity, Lock};
@@ -19,11 +19,7 @@ use crate::volume::recovery::unfinished::empty_on_failure;
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no checkpoint.
-pub(crate) fn create_follower(
-    dir: &Path,
-    options: &RecoverOptions,
-    ask: Ask<'_>,
-) -> Result<(), Failure> {
+pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<()> {
     let local =
         LocalChange { role: options.local.role.or(Some(LocalRole::Cache)), ..options.local };
     check_local(&local, LocalRole::Replica, 1)?;
@@ -32,8 +28,10 @@ pub(crate) fn create_follower(
     let identity = empty_on_failure(dir, || {
         let found = Discovered::from(dir, options, ask)?;
         let Some(head) = found.survey.heads().into_iter().next() else {
-            let text = format!("the backend has no checkpoint of volume {}", found.survey.volume);
-            return Err(Failure::new(ErrorCode::NotFound, text));
+            return Err(not_found(format!(
+                "the backend has no checkpoint of volume {}",
+                found.survey.volume
+            )));
         };
         let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
         head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
@@ -56,7 +54,7 @@ pub(crate) fn create_follower(
         Config::set_local(dir, &local).map_err(failed)?;
         Ok(Identity::new(loaded.manifest.volume, loaded.manifest.profile, SystemClock.now()))
     })?;
-    identity.store(dir)
+    Ok(identity.store(dir)?)
 }
 
 /// Gives the volume's backends the credentials in `urls`. A URL with `id=` may also change that
@@ -67,7 +65,7 @@ pub(crate) fn create_follower(
 pub(crate) fn set_credentials<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let before = Settings::load(dir).map_err(usage)?.config.backends;
     let mut specs = before.clone();
     for url in urls {

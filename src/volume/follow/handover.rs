@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::backends::{Backend, BackendSpec, wrap};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Follower, Relation, Survey, preserve, standing};
 use crate::runtime::Worker;
 use crate::types::counted;
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::volume::backend::connect::open_backend;
 use crate::volume::backend::spending;
 use crate::volume::handle::Volume;
@@ -53,16 +53,14 @@ impl Volume {
     ///
     /// # Errors
     /// `Degraded` if this node could not lead, because a backend is unreachable.
-    pub(crate) fn check_backends(&self, force: bool) -> Result<u64, Failure> {
+    pub(crate) fn check_backends(&self, force: bool) -> Result<u64> {
         let survey = self.survey();
         require_backends(&survey, &self.registry.specs(), force).map_err(|failure| {
             let statuses = self.registry.statuses().into_iter();
             let mut missing =
                 statuses.filter(|one| survey.backends.iter().all(|seen| seen.id != one.id));
             match missing.find(|one| !one.last_error.is_empty()) {
-                Some(one) => {
-                    Failure::new(failure.code, format!("{} ({})", failure.message, one.last_error))
-                }
+                Some(one) => Error::new(failure.code, format!("{} ({})", failure, one.last_error)),
                 None => failure,
             }
         })?;
@@ -70,7 +68,7 @@ impl Volume {
     }
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
-    pub(crate) fn compare_standby(&self) -> Result<Standing, Failure> {
+    pub(crate) fn compare_standby(&self) -> Result<Standing> {
         let mut survey = self.survey();
         require_backends(&survey, &self.registry.specs(), true)?;
         if survey.is_within(&self.checkpointer.history()) {
@@ -99,7 +97,7 @@ impl Volume {
         }
     }
 
-    fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>, Failure> {
+    fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
         let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
         let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
         Ok(wrap::for_spec(backend, deadline, spec))
@@ -127,11 +125,11 @@ impl Volume {
 
     /// Stops a leader's writes, and waits until the backends have all of them. After a failure, writes
     /// continue.
-    pub(crate) fn flush_for_successor(&self) -> Result<(), Failure> {
+    pub(crate) fn flush_for_successor(&self) -> Result<()> {
         let refusal = |cause: String| {
             let text =
                 format!("the leader keeps its role: {cause}\nhint: see `cairn status` there");
-            Failure::new(ErrorCode::Degraded, text)
+            Error::new(ErrorCode::Degraded, text)
         };
         if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
             return Err(refusal("its uploads are too far behind".to_owned()));
@@ -195,7 +193,7 @@ impl Volume {
 
     /// Plans the replicas of a tree that has stopped following. Its pins still have the states that
     /// the previous writer computed. Deletes the files of `unused`, which nothing reads any more.
-    pub(crate) fn complete_promotion(&self, unused: Option<&Arc<Follower>>) -> Result<(), Failure> {
+    pub(crate) fn complete_promotion(&self, unused: Option<&Arc<Follower>>) -> Result<()> {
         unused.map_or(Ok(()), |follower| follower.remove_files()).map_err(failed)?;
         let replicator = Arc::clone(&self.replicator);
         let replan = move || {

@@ -5,9 +5,9 @@ use std::path::Path;
 use crate::backends::BackendSpec;
 use crate::config::{Config, Settings};
 use crate::metadata::checkpoint::Manifest;
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::Policy;
 use crate::types::BackendId;
+use crate::types::error::{Result, failed};
 
 /// Updates the file and returns its settings. The URLs of known backends stay this machine's.
 ///
@@ -17,7 +17,7 @@ pub(crate) fn adopt_settings(
     dir: &Path,
     manifest: &Manifest,
     reachable: &[BackendId],
-) -> Result<Config, Failure> {
+) -> Result<Config> {
     let config = Settings::load(dir).map_err(failed)?;
     let policy: Policy = manifest.policy.parse().map_err(failed)?;
     if config.policy() != policy {

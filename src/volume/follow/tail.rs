@@ -3,15 +3,15 @@
 use super::settings::adopt_settings;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::BackendRecord;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Head, Poll, ReplicationError, TreeReader};
+use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, counted};
 use crate::volume::handle::Volume;
 use crate::volume::startup::Intent;
 
 impl Volume {
     /// Prepares a follower's new session. With [`Intent::Follow`], also tries to update its tree.
-    pub(crate) fn start_following(&self, intent: Intent) -> Result<(), Failure> {
+    pub(crate) fn start_following(&self, intent: Intent) -> Result<()> {
         let Some(follower) = &self.follower else { return Ok(()) };
         let files = follower.patched_files();
         self.vfs.base.following.publish(&mut || Ok(files.clone())).map_err(failed)?;
@@ -26,7 +26,7 @@ impl Volume {
 
     /// Applies the writer's new changes. Returns whether the tree then has every change that the
     /// reachable backends had at the time of the call.
-    pub(crate) fn catch_up(&self) -> Result<bool, Failure> {
+    pub(crate) fn catch_up(&self) -> Result<bool> {
         let _updating = self.updating.read();
         let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
         else {
@@ -55,27 +55,26 @@ impl Volume {
     }
 
     /// Fails if some of a follower's files have data that their CIDs do not cover yet.
-    pub(crate) fn require_sealed(&self) -> Result<(), Failure> {
+    pub(crate) fn require_sealed(&self) -> Result<()> {
         let files = self.vfs.base.following.unsealed_files() as u64;
         if files == 0 {
             return Ok(());
         }
-        let text = format!(
+        Err(busy(format!(
             "the writer has not yet published the latest content of {}\nhint: run this command on \
              the writer, or try again after its next checkpoint",
             counted(files, "file", "files")
-        );
-        Err(Failure::new(ErrorCode::Busy, text))
+        )))
     }
 
     /// Calls `view` while no update changes the tree, if [`Volume::require_sealed`] holds.
-    pub(crate) fn while_sealed<T>(&self, view: impl FnOnce() -> T) -> Result<T, Failure> {
+    pub(crate) fn while_sealed<T>(&self, view: impl FnOnce() -> T) -> Result<T> {
         let _paused = self.follower.as_ref().map(|_| self.updating.write());
         self.require_sealed().map(|()| view())
     }
 
     /// Applies the policies and backends of a new checkpoint.
-    fn adopt(&self, head: &Head, reachable: &[BackendId]) -> Result<(), Failure> {
+    fn adopt(&self, head: &Head, reachable: &[BackendId]) -> Result<()> {
         let _alone = self.registry.arrange();
         let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;

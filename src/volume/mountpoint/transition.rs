@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::replace_file;
+use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, printable};
 
 /// Lists the files that still have to move. It is deleted at the end.
@@ -31,7 +31,7 @@ impl Transition {
     }
 
     /// Returns the folder, if the volume is in this state.
-    pub fn folder(self, volume: &Path) -> Result<Option<PathBuf>, Failure> {
+    pub fn folder(self, volume: &Path) -> Result<Option<PathBuf>> {
         match fs::read(self.marker(volume)) {
             Ok(path) => Ok(Some(OsString::from_vec(path).into())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -39,18 +39,18 @@ impl Transition {
         }
     }
 
-    pub fn begin(self, volume: &Path, folder: &Path) -> Result<(), Failure> {
+    pub fn begin(self, volume: &Path, folder: &Path) -> Result<()> {
         replace_file(&self.marker(volume), folder.as_os_str().as_bytes(), 0o644)
             .map_err(|error| self.failure(volume, &error))
     }
 
-    pub fn end(self, volume: &Path) -> Result<(), Failure> {
+    pub fn end(self, volume: &Path) -> Result<()> {
         fs::remove_file(self.marker(volume))
             .and_then(|()| fs::File::open(volume)?.sync_all())
             .map_err(|error| self.failure(volume, &error))
     }
 
-    fn failure(self, volume: &Path, error: &std::io::Error) -> Failure {
+    fn failure(self, volume: &Path, error: &std::io::Error) -> Error {
         failed(format!("{}: {error}", self.marker(volume).display()))
     }
 
@@ -82,7 +82,7 @@ impl Transition {
     }
 
     /// Fails if the volume is in this state.
-    pub fn refuse(self, volume: &Path) -> Result<(), Failure> {
+    pub fn refuse(self, volume: &Path) -> Result<()> {
         let Some(folder) = self.folder(volume)? else { return Ok(()) };
         Err(usage(format!("{}\nhint: {}", self.problem(&folder), self.remedy(volume, &folder))))
     }

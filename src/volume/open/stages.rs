@@ -8,7 +8,6 @@ use super::role::Role;
 use crate::config::{LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{
     Checkpointer, CheckpointerOptions, EventFiles, Events, Registry, Replicator, ReplicatorOptions,
@@ -16,6 +15,7 @@ use crate::replication::{
 };
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::{LocalStore, StoreOptions, space_reserve};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{BackendId, Ino, Timestamp, WriterId};
 use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
 use crate::volume::backend::connect::PACK_INDEX_DIR;
@@ -50,7 +50,7 @@ impl Stages<'_> {
         !self.mode.read_only || self.role.follower().is_some()
     }
 
-    pub fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>, Failure> {
+    pub fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>> {
         let config = &self.settings.config;
         let cache = config.store.role == LocalRole::Cache;
         // Do not evict while replica records may still claim a complete local copy.
@@ -81,7 +81,7 @@ impl Stages<'_> {
         store: &Arc<LocalStore>,
         backends: Vec<Attached>,
         reads_shutdown: &Shutdown,
-    ) -> Result<Arc<Replicator>, Failure> {
+    ) -> Result<Arc<Replicator>> {
         let config = &self.settings.config;
         let policy = config.policy();
         let cache = config.store.role == LocalRole::Cache;
@@ -147,7 +147,7 @@ impl Stages<'_> {
         Ok(replicator)
     }
 
-    pub fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>, Failure> {
+    pub fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>> {
         let config = &self.settings.config;
         Checkpointer::start_session(
             Arc::clone(self.namespace),
@@ -178,7 +178,7 @@ impl Stages<'_> {
         store: &Arc<LocalStore>,
         replicator: &Arc<Replicator>,
         checkpointer: &Arc<Checkpointer>,
-    ) -> Result<Arc<Vfs>, Failure> {
+    ) -> Result<Arc<Vfs>> {
         let Settings { config, commit, .. } = self.settings;
         let vfs = Vfs::open(VfsParts {
             namespace: Arc::clone(self.namespace),
@@ -213,7 +213,7 @@ impl Stages<'_> {
         Ok(vfs)
     }
 
-    pub fn start_event_log(&self, log: &Arc<EventLog>) -> Result<(), Failure> {
+    pub fn start_event_log(&self, log: &Arc<EventLog>) -> Result<()> {
         let event_log_worker = EventLogWorker {
             events: self.events.clone(),
             log: Arc::clone(log),
@@ -236,7 +236,7 @@ impl Stages<'_> {
 ///
 /// All local replica records are removed before a cache evicts anything. After a crash, the next
 /// open repeats this step.
-fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool, Failure> {
+fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool> {
     if namespace.is_cache_noted().map_err(failed)? == cache {
         return Ok(false);
     }
@@ -256,11 +256,7 @@ fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Resu
 ///
 /// The cache may hold a complete copy, possibly the only one. The record counts only after
 /// verification.
-fn record_cached_replicas(
-    namespace: &Namespace,
-    store: &LocalStore,
-    at: Timestamp,
-) -> Result<(), Failure> {
+fn record_cached_replicas(namespace: &Namespace, store: &LocalStore, at: Timestamp) -> Result<()> {
     let updated = namespace.update_all_contents(&mut |root, record, _| {
         let known = record.copies.iter().any(|copy| copy.backend.is_local());
         if record.refs > 0 && !known && store.contains(root).unwrap_or(true) {

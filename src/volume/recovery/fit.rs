@@ -5,10 +5,10 @@ use std::path::Path;
 
 use crate::config::{Config, LEAST_CACHE, LocalChange, LocalRole};
 use crate::metadata::{MetadataError, Namespace};
-use crate::protocol::failure::{Failure, failed};
 use crate::runtime::Room;
 use crate::store::RESERVE_BYTES;
 use crate::types::ByteSize;
+use crate::types::error::{Result, failed};
 
 /// Returns the bytes that a local replica of the tree takes, without deduplication between files.
 pub(super) fn stored_bytes(namespace: &Namespace) -> Result<u64, MetadataError> {
@@ -28,7 +28,7 @@ pub(super) fn fit_to_disk(
     dir: &Path,
     needed: u64,
     local: &mut LocalChange,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>> {
     let free = Room::at(dir).map_err(failed)?.available.saturating_sub(RESERVE_BYTES);
     if needed <= free || local.role == Some(LocalRole::Cache) {
         return Ok(None);

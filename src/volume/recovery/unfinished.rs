@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use crate::backends::encryption::key_store::{self, KeyStore};
 use crate::metadata::checkpoint::Manifest;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::volume::backend::connect::PACK_INDEX_DIR;
 use crate::volume::create::prepare_folder;
 use crate::volume::identity::{Identity, Lock, RECOVERY_MARKER};
 use crate::volume::rebuild::remove_all;
 
 /// Locks an empty folder, or one that an earlier recovery has left, and marks it.
-pub(super) fn begin(dir: &Path) -> Result<Lock, Failure> {
+pub(super) fn begin(dir: &Path) -> Result<Lock> {
     let is_no_volume = || Identity::load(dir).is_err_and(|error| error.code == ErrorCode::NotFound);
     if dir.join(RECOVERY_MARKER).exists() && is_no_volume() {
         let lock = Lock::take(dir)?;
@@ -24,12 +24,11 @@ pub(super) fn begin(dir: &Path) -> Result<Lock, Failure> {
         return Ok(lock);
     }
     if Identity::exists(dir) {
-        let text = format!(
+        return Err(usage(format!(
             "{} is already a cairn volume\nhint: if an earlier recovery has created it, mount it, \
              which downloads any remaining data; otherwise choose an empty folder",
             dir.display()
-        );
-        return Err(Failure::new(ErrorCode::Usage, text));
+        )));
     }
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
@@ -37,7 +36,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock, Failure> {
     Ok(lock)
 }
 
-pub(super) fn end(dir: &Path) -> Result<(), Failure> {
+pub(super) fn end(dir: &Path) -> Result<()> {
     match fs::remove_file(dir.join(RECOVERY_MARKER)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
         _ => Ok(()),
@@ -45,30 +44,27 @@ pub(super) fn end(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Like [`empty_on_failure`], but keeps the folder if a part of a checkpoint was downloaded.
-pub(super) fn resumable<T>(
-    dir: &Path,
-    load: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, Failure> {
+pub(super) fn resumable<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Result<T> {
     let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
-    let Failure { code, message } = match load() {
+    let error = match load() {
         Err(failure) => failure,
         loaded => return loaded,
     };
     let downloads = downloads(&dir.join("checkpoints")).map_err(failed)?;
     let has_data = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= 1 << 20);
-    if code == ErrorCode::Usage || !downloads.iter().any(has_data) {
+    if error.code == ErrorCode::Usage || !downloads.iter().any(has_data) {
         discard(dir, had_keys)?;
-        return Err(Failure::new(code, message));
+        return Err(error);
     }
-    let hint = "hint: run the same command again to continue, or empty the folder to start over";
-    Err(Failure::new(code, format!("{message}\n{hint}")))
+    Err(error
+        .with_hint("run the same command again to continue, or empty the folder to start over"))
 }
 
 /// Runs `load` on a new folder, and removes what it has written if it fails.
 pub(in crate::volume) fn empty_on_failure<T>(
     dir: &Path,
-    load: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, Failure> {
+    load: impl FnOnce() -> Result<T>,
+) -> Result<T> {
     let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
     let loaded = load();
     if loaded.is_err() {
@@ -77,7 +73,7 @@ pub(in crate::volume) fn empty_on_failure<T>(
     loaded
 }
 
-fn discard(dir: &Path, keep_keys: bool) -> Result<(), Failure> {
+fn discard(dir: &Path, keep_keys: bool) -> Result<()> {
     let keys = (!keep_keys).then_some(key_store::FOLDER);
     for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {
         remove_all(&dir.join(folder)).map_err(failed)?;
@@ -119,10 +115,7 @@ fn keep_only_downloads(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the downloads that belong to another checkpoint than `manifest`.
-pub(super) fn remove_other_downloads(
-    checkpoints: &Path,
-    manifest: &Manifest,
-) -> Result<(), Failure> {
+pub(super) fn remove_other_downloads(checkpoints: &Path, manifest: &Manifest) -> Result<()> {
     let own: Vec<PathBuf> =
         manifest.files().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
     let all = downloads(checkpoints).map_err(failed)?;

@@ -12,6 +12,7 @@ use crate::config::{ReplicationConfig, Upkeep};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{Policy, canonical_rule};
 use crate::types::cid::sha256;
+use crate::types::error::{Result, usage};
 
 /// Maximum number of pins in the daily verification sample.
 const MAX_SAMPLE_CONTENTS: u64 = 4096;
@@ -27,14 +28,11 @@ pub(crate) fn offline_grace(config: &ReplicationConfig) -> Duration {
 ///
 /// # Errors
 /// Returns a message for the user if the cost ceiling is invalid.
-pub(crate) fn apply_to_machine(
-    upkeep: &Upkeep,
-    options: &mut MachineOptions,
-) -> Result<(), String> {
+pub(crate) fn apply_to_machine(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<()> {
     let config = &upkeep.replication;
     let samples = config.sample_contents.min(MAX_SAMPLE_CONTENTS) as usize;
     let scrub = Duration::from_hours(24 * config.scrub_days);
-    options.cost_ceiling = upkeep.capacity.ceiling()?;
+    options.cost_ceiling = upkeep.capacity.ceiling().map_err(usage)?;
     options.probe_interval = Duration::from_secs(config.probe_interval_s);
     options.retry_interval = Duration::from_secs(config.retry_interval_s);
     options.check_interval = Duration::from_secs(config.check_interval_s);

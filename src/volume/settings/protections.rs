@@ -12,8 +12,8 @@ use url::Url;
 use super::tokens::{Token, TokenFile};
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
-use crate::protocol::failure::{Failure, failed};
 use crate::runtime::replace_file;
+use crate::types::error::{Result, failed};
 use crate::types::{counted, printable};
 use crate::volume::workers::hooks::hook_name;
 
@@ -60,7 +60,7 @@ impl Protections {
     }
 
     /// Returns those that await confirmation.
-    pub fn disabled(dir: &Path) -> Result<Self, Failure> {
+    pub fn disabled(dir: &Path) -> Result<Self> {
         let path = dir.join(DISABLED_FILE);
         let fail = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", path.display()));
         match std::fs::read(&path) {
@@ -71,7 +71,7 @@ impl Protections {
     }
 
     /// Replaces those that await confirmation.
-    pub fn store_disabled(&self, dir: &Path) -> Result<(), Failure> {
+    pub fn store_disabled(&self, dir: &Path) -> Result<()> {
         let path = dir.join(DISABLED_FILE);
         let stored = if self.is_empty() {
             std::fs::remove_file(&path).or_else(|error| {
@@ -133,7 +133,7 @@ impl Protections {
     pub fn warning(dir: &Path) -> Option<String> {
         let disabled = match Self::disabled(dir) {
             Ok(disabled) => disabled,
-            Err(failure) => return Some(failure.message),
+            Err(failure) => return Some(failure.to_string()),
         };
         let counts = [
             (disabled.schedules.len(), "schedule", "schedules"),
@@ -155,7 +155,7 @@ impl Protections {
 
     /// Adds them to the volume's settings, and keeps existing ones of the same name. Returns those
     /// that were added. Its `omitted` has the others, with the reason.
-    pub fn enable(self, dir: &Path) -> Result<Self, Failure> {
+    pub fn enable(self, dir: &Path) -> Result<Self> {
         let mut settings = Settings::load(dir).map_err(failed)?;
         let mut added = Self { omitted: self.omitted, ..Self::default() };
         for spec in self.schedules {
@@ -164,7 +164,7 @@ impl Protections {
             } else if settings.schedules.len() >= MAX_SCHEDULES {
                 Err("there are too many schedules".to_owned())
             } else {
-                spec.check()
+                spec.check().map_err(String::from)
             };
             if let Err(reason) = checked {
                 added.omitted.push(format!("schedule {} ({reason})", spec.name));

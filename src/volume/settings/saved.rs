@@ -17,8 +17,8 @@ use uuid::Uuid;
 use super::protections::Protections;
 use crate::backends::BackendSpec;
 use crate::config::{Config, ConfigError, LEAST_CACHE, LocalChange, LocalRole, Origin, Settings};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{OwnerRecord, Policy, Registry};
+use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize, printable};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl SavedSettings {
         })
     }
 
-    fn of(dir: &Path) -> Result<Self, Failure> {
+    fn of(dir: &Path) -> Result<Self> {
         let (settings, origins) = Settings::load_with_origins(dir).map_err(failed)?;
         let [current, defaults] = [&settings, &Settings::default()]
             .map(|all| serde_json::to_value(all).unwrap_or_default());
@@ -160,7 +160,7 @@ impl SavedSettings {
     }
 
     /// Writes `saved` into a new volume's folder.
-    pub fn restore(saved: Option<&Self>, dir: &Path) -> Result<RestoredSettings, Failure> {
+    pub fn restore(saved: Option<&Self>, dir: &Path) -> Result<RestoredSettings> {
         let Some(saved) = saved else {
             let none = "settings and hooks (the backends hold no copy of them)".to_owned();
             return Ok(RestoredSettings {

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::auth::credentials::digests_match;
 use crate::protocol::auth::Role;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::{SecretSource, replace_file};
 use crate::types::Timestamp;
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 
 /// Current version of the file format.
 const FORMAT: u32 = 2;
@@ -63,11 +63,7 @@ pub(crate) struct TokenFile {
     known: Mutex<Option<(Option<(u64, i64, i64)>, Vec<Token>)>>,
 }
 
-fn usage(text: String) -> Failure {
-    Failure::new(ErrorCode::Usage, text)
-}
-
-fn check_name(name: &str) -> Result<(), Failure> {
+fn check_name(name: &str) -> Result<()> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if !name.is_empty() && name.len() <= MAX_NAME_BYTES && name.chars().all(allowed) {
         return Ok(());
@@ -84,11 +80,11 @@ impl TokenFile {
         Self { path: volume.join("tokens.json"), known: Mutex::new(None) }
     }
 
-    fn failed(&self, error: impl std::fmt::Display) -> Failure {
-        Failure::new(ErrorCode::Failed, format!("{}: {error}", self.path.display()))
+    fn failed(&self, error: impl std::fmt::Display) -> Error {
+        failed(format!("{}: {error}", self.path.display()))
     }
 
-    fn read(&self) -> Result<Vec<Token>, Failure> {
+    fn read(&self) -> Result<Vec<Token>> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
@@ -99,13 +95,13 @@ impl TokenFile {
             Ok(_) => {}
         }
         let text = SecretSource::File(self.path.clone()).read();
-        let text = text.map_err(|error| Failure::new(ErrorCode::Failed, error))?;
+        let text = text.map_err(failed)?;
         let damaged = |error: serde_json::Error| {
             let text = format!(
                 "{} is damaged ({error}): remove it and create new tokens (`cairn token create`)",
                 self.path.display()
             );
-            Failure::new(ErrorCode::Damaged, text)
+            Error::new(ErrorCode::Damaged, text)
         };
         let head: Head = serde_json::from_str(text.expose()).map_err(damaged)?;
         if head.format > FORMAT {
@@ -117,16 +113,13 @@ impl TokenFile {
         Ok(tokens.tokens)
     }
 
-    fn write(&self, tokens: &[Token]) -> Result<(), Failure> {
+    fn write(&self, tokens: &[Token]) -> Result<()> {
         let text = Tokens { format: FORMAT, tokens: tokens.to_vec() };
         let text = serde_json::to_vec_pretty(&text).map_err(|error| self.failed(error))?;
         replace_file(&self.path, &text, 0o600).map_err(|error| self.failed(error))
     }
 
-    fn with<T>(
-        &self,
-        work: impl FnOnce(&mut Vec<Token>) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    fn with<T>(&self, work: impl FnOnce(&mut Vec<Token>) -> Result<T>) -> Result<T> {
         let mut known = self.known.lock();
         let file = fs::symlink_metadata(&self.path).ok();
         let stamp = file.map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
@@ -137,26 +130,25 @@ impl TokenFile {
         work(&mut known.get_or_insert_default().1)
     }
 
-    pub fn all(&self) -> Result<Vec<Token>, Failure> {
+    pub fn all(&self) -> Result<Vec<Token>> {
         self.with(|tokens| Ok(tokens.clone()))
     }
 
-    pub fn find(&self, sha256: &str) -> Result<Option<Token>, Failure> {
+    pub fn find(&self, sha256: &str) -> Result<Option<Token>> {
         self.with(|tokens| {
             Ok(tokens.iter().find(|token| digests_match(&token.sha256, sha256)).cloned())
         })
     }
 
-    pub fn add(&self, token: Token) -> Result<(), Failure> {
+    pub fn add(&self, token: Token) -> Result<()> {
         check_name(&token.name)?;
         self.with(|tokens| {
             if tokens.iter().any(|known| known.name == token.name) {
-                let text = format!(
+                return Err(usage(format!(
                     "token `{0}` already exists: choose another name, or run \
                      `cairn token revoke {0}`",
                     token.name
-                );
-                return Err(usage(text));
+                )));
             }
             if tokens.len() >= MAX_TOKENS {
                 return Err(usage(format!("the limit is {MAX_TOKENS} tokens; revoke one first")));
@@ -170,13 +162,14 @@ impl TokenFile {
         })
     }
 
-    pub fn remove(&self, name: &str) -> Result<(), Failure> {
+    pub fn remove(&self, name: &str) -> Result<()> {
         self.with(|tokens| {
             let mut next = tokens.clone();
             next.retain(|token| token.name != name);
             if next.len() == tokens.len() {
-                let text = format!("token `{name}` not found; `cairn token ls` lists the tokens");
-                return Err(Failure::new(ErrorCode::NotFound, text));
+                return Err(not_found(format!(
+                    "token `{name}` not found; `cairn token ls` lists the tokens"
+                )));
             }
             self.write(&next)?;
             *tokens = next;
@@ -212,13 +205,13 @@ mod tests {
         assert_eq!(mode(), 0o600);
         let names: Vec<String> = file.all().unwrap().into_iter().map(|token| token.name).collect();
         assert_eq!(names, ["a", "b"]);
-        assert!(file.add(token("a")).unwrap_err().message.contains("revoke a"));
+        assert!(file.add(token("a")).unwrap_err().to_string().contains("revoke a"));
         for bad in ["", "a b", "a\nb", &"a".repeat(65)] {
             assert_eq!(file.add(token(bad)).unwrap_err().code, ErrorCode::Usage, "{bad}");
         }
         fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644)).unwrap();
         let error = TokenFile::new(dir.path()).all().unwrap_err();
-        assert!(error.message.contains("chmod 600"), "{error}");
+        assert!(error.to_string().contains("chmod 600"), "{error}");
     }
 
     #[test]
@@ -241,7 +234,7 @@ mod tests {
         let users: Vec<_> = read(&golden(2)).unwrap().into_iter().map(|token| token.user).collect();
         assert_eq!(users, [Some("ann".to_owned()), None]);
         let newer = text.replace("\"format\": 1", "\"format\": 3");
-        assert!(read(&newer).unwrap_err().message.contains("use a newer cairn"));
+        assert!(read(&newer).unwrap_err().to_string().contains("use a newer cairn"));
         assert_eq!(read(&text[..40]).unwrap_err().code, ErrorCode::Damaged);
     }
 }

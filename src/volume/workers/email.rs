@@ -22,6 +22,7 @@ use crate::backends::Trust;
 use crate::config::{EmailConfig, SmtpTls};
 use crate::replication::AlarmKind;
 use crate::runtime::Worker;
+use crate::types::error::{Result, usage};
 use crate::types::input::time::local_time;
 use crate::types::{Secret, Suggestion, Timestamp, counted};
 use crate::volume::file_names::printable_once;
@@ -241,7 +242,7 @@ impl Submission {
         let ca = ca.transpose().map_err(Attempt::Rejected)?;
         let tls =
             (config.tls != SmtpTls::None).then(|| self.tls_parameters(ca.is_some())).transpose();
-        let tls = tls.map_err(Attempt::Rejected)?;
+        let tls = tls.map_err(|error| Attempt::Rejected(error.into()))?;
         let hello = self.client_id();
         let mut connection = SmtpConnection::connect(
             (config.host.as_str(), config.port),
@@ -292,7 +293,7 @@ impl Submission {
     }
 
     /// With `has_ca`, the caller checks the certificate, before it sends anything but `EHLO`.
-    fn tls_parameters(&self, has_ca: bool) -> Result<TlsParameters, String> {
+    fn tls_parameters(&self, has_ca: bool) -> Result<TlsParameters> {
         // The provider is process-wide. An error means that it is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut builder = TlsParameters::builder(self.config.host.clone());
@@ -301,7 +302,7 @@ impl Submission {
                 .certificate_store(CertificateStore::None)
                 .dangerous_accept_invalid_certs(true);
         }
-        builder.build().map_err(|error| format!("cannot set up TLS: {}", cause(&error)))
+        builder.build().map_err(|error| usage(format!("cannot set up TLS: {}", cause(&error))))
     }
 
     /// Runs one exchange with the server in the time that is left.

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{CacheState, Evictor};
 use crate::runtime::{Activity, Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
+use crate::types::error::{Result, failed};
 use crate::types::{Backoff, ByteSize};
 use crate::volume::handle::Volume;
 
@@ -148,7 +148,7 @@ pub(crate) fn update_gauges(volume: &Volume) {
 }
 
 /// Runs one eviction pass for `cairn gc --backend local --run`. Returns the bytes evicted.
-pub(crate) fn evict_now(volume: &Volume) -> Result<u64, Failure> {
+pub(crate) fn evict_now(volume: &Volume) -> Result<u64> {
     let done = volume.evictor.pass().map_err(failed)?;
     Ok(done.map_or(0, |done| done.bytes))
 }

@@ -26,12 +26,12 @@ use super::overdue;
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::ContentError;
 use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::machine::apart;
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
 use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
+use crate::types::error::{Error, Result, failed};
 use crate::types::{BackendId, ByteSize, Cid, Timestamp};
 use crate::volume::handle::Volume;
 
@@ -81,11 +81,11 @@ struct Marked {
 /// The reason that marking stopped early.
 enum Stop {
     Shutdown,
-    Failed(Failure),
+    Failed(Error),
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
+impl From<Error> for Stop {
+    fn from(failure: Error) -> Self {
         Self::Failed(failure)
     }
 }
@@ -226,7 +226,7 @@ impl Collector {
 
     /// Runs one pass. Returns `None` if a long-running operation blocks collection or shutdown has
     /// begun.
-    pub fn collect(&self) -> Result<Option<CollectReport>, Failure> {
+    pub fn collect(&self) -> Result<Option<CollectReport>> {
         // The space reserve is left for the user's deletions. A pass starts by itself when space runs
         // low, so the program that is filling the disk would take whatever was released here.
         let _reclaiming = self.namespace.engine().reclaiming();
@@ -252,7 +252,7 @@ impl Collector {
     }
 
     /// Returns the number and total size of the unreferenced blocks in the local store.
-    pub fn survey(&self) -> Result<(u64, u64), Failure> {
+    pub fn survey(&self) -> Result<(u64, u64)> {
         match self.mark() {
             Ok(marked) => self.store.unreferenced(&|id| marked.live.contains(id)).map_err(failed),
             Err(Stop::Shutdown) => Ok((0, 0)),
@@ -349,7 +349,7 @@ impl Collector {
         })
     }
 
-    fn remove_rows(&self, droppable: Option<&HashSet<Cid>>) -> Result<(), Failure> {
+    fn remove_rows(&self, droppable: Option<&HashSet<Cid>>) -> Result<()> {
         let now_s = self.clock.now().seconds;
         let times =
             (now_s, now_s.saturating_sub(trash_retention_s(&self.upkeep.read().replication)));

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Replicator};
 use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
+use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize};
 use crate::volume::backend::membership::Membership;
 use crate::volume::handle::Volume;
@@ -50,7 +50,7 @@ impl MigrationWorker {
     }
 
     /// Advances every job by one step and finalizes the completed ones.
-    pub(crate) fn step(&self) -> Result<(), Failure> {
+    pub(crate) fn step(&self) -> Result<()> {
         for (number, record, report) in self.replicator.move_some().map_err(failed)? {
             if !report.finished {
                 continue;

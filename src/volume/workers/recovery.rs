@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use super::attempts::Attempts;
 use crate::metadata::{CopyRecord, CopyState, EventKind, Namespace, VerifyMethod};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{
     BlockCheck, Checkpointer, ContentName, Events, NamedFiles, PendingRollback, Registry,
     Replicator, Survey, Unsent, names_of_contents,
 };
 use crate::runtime::{Clock, Next, Schedule, Worker};
+use crate::types::error::{Result, failed};
 use crate::types::{BackendId, Cid, VolumeId};
 use crate::vfs::{Rollback, Vfs};
 use crate::volume::handle::Volume;
@@ -27,7 +27,7 @@ const FOREGROUND_DEADLINE: Duration = Duration::from_secs(30);
 const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
 
 /// Removes a file that never reached a backend. Under a mount, that must go through the kernel.
-pub(crate) type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<(), Failure>;
+pub(crate) type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<()>;
 
 pub(crate) struct RecoveryWorker {
     volume: VolumeId,
@@ -59,7 +59,7 @@ impl RecoveryWorker {
     /// Starts a thread that ends once nothing is pending.
     pub fn start(
         volume: &Volume,
-        remove: impl Fn(&ContentName) -> Result<(), Failure> + Send + 'static,
+        remove: impl Fn(&ContentName) -> Result<()> + Send + 'static,
     ) -> std::io::Result<()> {
         let worker = Self { survey_deadline: Duration::MAX, ..Self::new(volume) };
         if !worker.awaits_backends() && !worker.awaits_block_check() {
@@ -112,7 +112,7 @@ impl RecoveryWorker {
         })
     }
 
-    fn repair_held_files(&self) -> Result<bool, Failure> {
+    fn repair_held_files(&self) -> Result<bool> {
         if self.vfs.write.recovery.held_files().is_empty() {
             return Ok(true);
         }
@@ -149,7 +149,7 @@ impl RecoveryWorker {
         checked.is_ok()
     }
 
-    fn try_complete(&self, remove: RemoveFile<'_>) -> Result<bool, Failure> {
+    fn try_complete(&self, remove: RemoveFile<'_>) -> Result<bool> {
         let Some(pending) = PendingRollback::load(&self.namespace).map_err(failed)? else {
             return Ok(true);
         };
@@ -190,7 +190,7 @@ impl RecoveryWorker {
     }
 
     /// Returns the contents that are stored nowhere, or `None` if a backend has not answered.
-    fn find_lost(&self) -> Result<Option<HashSet<Cid>>, Failure> {
+    fn find_lost(&self) -> Result<Option<HashSet<Cid>>> {
         let reaches_all = self.registry.reachable().len() == self.registry.specs().len();
         if !reaches_all || self.registry.write_refusal().is_some() {
             return Ok(None);
@@ -214,7 +214,7 @@ impl RecoveryWorker {
     }
 
     /// Without a replica record, a content would pass for a new one that only a cache holds.
-    fn record_as_lost(&self, root: &Cid) -> Result<(), Failure> {
+    fn record_as_lost(&self, root: &Cid) -> Result<()> {
         let lost = CopyRecord {
             backend: BackendId::local(),
             state: CopyState::Lost,

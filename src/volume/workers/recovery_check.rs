@@ -231,7 +231,7 @@ impl RecoveryCheck {
         } else {
             let folder = (scratch.path(), KeyStore::of_volume(&self.dir));
             let opened = open_backend_with(&spec.read_only(), folder, None, false);
-            opened.map_err(|failure| std::io::Error::other(failure.message))??
+            opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
         let look_for = |backend: &Arc<dyn Backend>, cid: Cid| -> Result<(), ReplicationError> {
             let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, backend.presence(&[cid]));

@@ -14,6 +14,7 @@ use super::delivery::{Attempt, HookResult, with_retries};
 use crate::config::HookConfig;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 
 /// Returns the webhook URL without its potentially secret parts.
 pub(crate) fn redacted_url(webhook: &str) -> String {
@@ -28,23 +29,25 @@ pub(crate) fn redacted_url(webhook: &str) -> String {
 }
 
 /// Resolves a literal value, `env:NAME` or `file:PATH`. Rejects a file that other users can read.
-fn value_of(text: &str) -> Result<Secret, String> {
+fn value_of(text: &str) -> Result<Secret> {
     match SecretSource::parse(text) {
-        Some(source @ (SecretSource::Variable(_) | SecretSource::File(_))) => source.read(),
+        Some(source @ (SecretSource::Variable(_) | SecretSource::File(_))) => {
+            source.read().map_err(usage)
+        }
         _ => Ok(Secret::new(text.to_owned())),
     }
 }
 
 /// Builds the HTTP client, URL and headers for a hook.
-fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap), String> {
+fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap)> {
     let url = Url::parse(value_of(&hook.webhook)?.expose())
-        .map_err(|error| format!("invalid webhook URL: {error}"))?;
+        .map_err(|error| usage(format!("invalid webhook URL: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(format!("a webhook must use http or https, not {}", url.scheme()));
+        return Err(usage(format!("a webhook must use http or https, not {}", url.scheme())));
     }
     let mut headers = reqwest::header::HeaderMap::new();
     for (name, value) in &hook.headers {
-        let bad = |what: &str| format!("the header {name} has a bad {what}");
+        let bad = |what: &str| usage(format!("the header {name} has a bad {what}"));
         let key = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("name"))?;
         let mut value =
             HeaderValue::from_str(value_of(value)?.expose()).map_err(|_| bad("value"))?;
@@ -58,7 +61,9 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
         .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(Duration::from_secs(10))
         .build()
-        .map_err(|error| format!("cannot create the HTTP client: {}", error.without_url()))?;
+        .map_err(|error| {
+            usage(format!("cannot create the HTTP client: {}", error.without_url()))
+        })?;
     Ok((client, url, headers))
 }
 
@@ -132,10 +137,15 @@ mod tests {
         std::fs::write(&path, "Bearer x\n").unwrap();
         let text = format!("file:{}", path.display());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(value_of(&text).unwrap_err().contains("chmod 600"));
+        assert!(value_of(&text).unwrap_err().to_string().contains("chmod 600"));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert_eq!(value_of(&text).unwrap().expose(), "Bearer x");
-        assert!(value_of("env:CAIRN_TEST_NOT_SET").unwrap_err().contains("CAIRN_TEST_NOT_SET"));
+        assert!(
+            value_of("env:CAIRN_TEST_NOT_SET")
+                .unwrap_err()
+                .to_string()
+                .contains("CAIRN_TEST_NOT_SET")
+        );
         assert_eq!(value_of("plain").unwrap().expose(), "plain");
     }
 }

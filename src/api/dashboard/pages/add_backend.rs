@@ -19,6 +19,7 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::backends::{BackendKind, BackendSpec, Setting, all_kinds};
 use crate::protocol::operations::backend::membership::{AddBackend, TestBackend};
+use crate::types::error::{Result, usage};
 use crate::types::input::path::parse_path;
 use crate::types::path_in_url;
 
@@ -102,7 +103,7 @@ impl KindForm {
     }
 
     /// Converts the address field to a URL. It may hold a whole URL, and settings after a `?`.
-    fn address(&self, fields: &Fields) -> Result<String, String> {
+    fn address(&self, fields: &Fields) -> Result<String> {
         let typed = fields.one("place");
         let known = |text: &str| {
             let mut schemes = self.schemes.iter().map(|(scheme, _)| *scheme);
@@ -117,14 +118,14 @@ impl KindForm {
         }
         match typed.split_once("://").filter(|(start, _)| !start.contains(['/', '?'])) {
             None if self.kind.address_example.starts_with('/') => {
-                Err(format!("enter an absolute path, like `{}`", self.kind.address_example))
+                Err(usage(format!("enter an absolute path, like `{}`", self.kind.address_example)))
             }
             None => Ok(format!("{scheme}://{typed}")),
             Some((start, _)) if known(start).is_some() => Ok(typed.to_owned()),
-            Some((start, _)) => Err(format!(
+            Some((start, _)) => Err(usage(format!(
                 "enter the address without `{start}://`, like `{}`",
                 self.kind.address_example
-            )),
+            ))),
         }
     }
 

@@ -58,7 +58,7 @@ fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue,
 }
 
 fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, ErrorPage> {
-    let session = provider.auth.sign_in(given)?;
+    let session = provider.auth.sign_in(given).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
     let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
     // Use `Refresh` instead of a redirect. A redirect would keep the link's cross-site initiator,

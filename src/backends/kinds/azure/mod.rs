@@ -22,6 +22,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 
 /// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
@@ -49,15 +50,15 @@ fn is_name(text: &str, lengths: std::ops::RangeInclusive<usize>, more: &str) -> 
 
 impl AzureSettings {
     /// Parses the container and prefix. Query parameters are applied with [`Self::set`].
-    pub(crate) fn of(url: &Url) -> Result<Self, String> {
+    pub(crate) fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         let container = url.host_str().unwrap_or_default();
         // See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
         if !is_name(container, 3..=63, "-") || url.port().is_some() {
-            return Err(format!(
+            return Err(usage(format!(
                 "`{container}` is not a valid container name (3 to 63 of a-z, 0-9, -): write \
                  azblob://CONTAINER/PREFIX?account=NAME"
-            ));
+            )));
         }
         let common = CommonSettings::of(url)?;
         Ok(Self { container: container.to_owned(), common, account: None })
@@ -166,21 +167,24 @@ impl AzureKey {
 
 impl BackendConfig for AzureSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
+        let result = match key {
             "account" if is_name(value, 3..=24, "") => {
                 self.account = Some(value.to_owned());
                 Ok(())
             }
-            "account" => Err(format!("account={value}: an account name consists of a-z and 0-9")),
-            _ => return self.common.set(key, value, AUTH_HELP),
-        })
+            "account" => {
+                Err(usage(format!("account={value}: an account name consists of a-z and 0-9")))
+            }
+            _ => self.common.set(key, value, AUTH_HELP)?,
+        };
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {
         if self.account.is_none() {
             return Err("the account is missing: add account=NAME".to_owned());
         }
-        self.common.check()
+        Ok(self.common.check()?)
     }
 
     fn default_id(&self) -> String {

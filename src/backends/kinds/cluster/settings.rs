@@ -16,6 +16,7 @@ use crate::backends::kinds::kubo::KUBO;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::duration::parse_duration;
 
 /// URL scheme and defaults of the cluster's REST API.
@@ -61,7 +62,7 @@ impl ClusterSettings {
     ///
     /// # Errors
     /// Returns a message that describes the problem and the correct syntax.
-    pub fn of(url: &Url) -> Result<Self, String> {
+    pub fn of(url: &Url) -> Result<Self> {
         Ok(Self {
             address: Address::of(&CLUSTER, url)?,
             kubos: Vec::new(),
@@ -129,36 +130,48 @@ impl ClusterSettings {
     }
 }
 
-fn kubos(value: &str) -> Result<Vec<Address>, String> {
+fn kubos(value: &str) -> Result<Vec<Address>> {
     let one = |text| {
         Address::of_server(&KUBO, text)?.ok_or_else(|| {
-            format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list")
+            Error::from_source(
+                ErrorCode::Usage,
+                format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list"),
+            )
         })
     };
     let all = value.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
     if all.len() > KUBOS_MAX {
-        return Err(format!("kubo= accepts at most {KUBOS_MAX} nodes"));
+        return Err(Error::from_source(
+            ErrorCode::Usage,
+            format!("kubo= accepts at most {KUBOS_MAX} nodes"),
+        ));
     }
     Ok(all)
 }
 
-fn copies(key: &str, value: &str) -> Result<i64, String> {
+fn copies(key: &str, value: &str) -> Result<i64> {
     let number = value.parse::<i64>().ok();
     number.filter(|n| *n == -1 || (1..=COPIES_MAX).contains(n)).ok_or_else(|| {
-        format!("{key}={value}: write a number of peers, or -1 for every one of them")
+        Error::from_source(
+            ErrorCode::Usage,
+            format!("{key}={value}: write a number of peers, or -1 for every one of them"),
+        )
     })
 }
 
-fn peers(value: &str) -> Result<Vec<String>, String> {
+fn peers(value: &str) -> Result<Vec<String>> {
     let is_id =
         |id: &str| (8..=120).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_alphanumeric());
     if value.split(',').all(is_id) {
         return Ok(value.split(',').map(str::to_owned).collect());
     }
-    Err(format!("allocations={value}: write a comma-separated list of cluster peer ids"))
+    Err(Error::from_source(
+        ErrorCode::Usage,
+        format!("allocations={value}: write a comma-separated list of cluster peer ids"),
+    ))
 }
 
-fn pairs(value: &str) -> Result<BTreeMap<String, String>, String> {
+fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
     let one = |pair: &str| {
         let (key, text) = pair.split_once(':')?;
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
@@ -167,26 +180,33 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>, String> {
         (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
     };
     value.split(',').map(one).collect::<Option<_>>().ok_or_else(|| {
-        format!(
-            "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
+        Error::from_source(
+            ErrorCode::Usage,
+            format!(
+                "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
              with cairn"
+            ),
         )
     })
 }
 
-fn expiry(value: &str) -> Result<Duration, String> {
+fn expiry(value: &str) -> Result<Duration> {
     let time = parse_duration(value).ok();
-    time.filter(|time| *time >= Duration::from_mins(1))
-        .ok_or_else(|| format!("expire_in={value}: write a duration of at least 1m, such as 30d"))
+    time.filter(|time| *time >= Duration::from_mins(1)).ok_or_else(|| {
+        Error::from_source(
+            ErrorCode::Usage,
+            format!("expire_in={value}: write a duration of at least 1m, such as 30d"),
+        )
+    })
 }
 
 impl BackendConfig for ClusterSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
+        let result = match key {
             "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| format!("kubo_{why}")),
+                .map_err(|why| Error::from_source(ErrorCode::Usage, format!("kubo_{why}"))),
             "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),
             "replication_max" => copies(key, value).map(|n| self.replication_max = Some(n)),
             "allocations" => peers(value).map(|peers| self.allocations = peers),
@@ -195,13 +215,17 @@ impl BackendConfig for ClusterSettings {
                     self.peer = Some(peer.clone());
                     Ok(())
                 }
-                _ => Err(format!("peer={value}: write the id of one cluster peer")),
+                _ => Err(Error::from_source(
+                    ErrorCode::Usage,
+                    format!("peer={value}: write the id of one cluster peer"),
+                )),
             },
             "metadata" => pairs(value).map(|pairs| self.metadata = pairs),
             "expire_in" => expiry(value).map(|time| self.expire_in = Some(time)),
             "fetch" => flag(key, value).map(|yes| self.fetch = yes),
-            _ => return self.address.set(key, value),
-        })
+            _ => self.address.set(key, value)?,
+        };
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {

@@ -82,7 +82,7 @@ fn with_packs(
 
 impl BackendConfig for DirSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
+        Some(Self::set(self, key, value)?.map_err(String::from))
     }
 
     fn default_id(&self) -> String {
@@ -136,6 +136,7 @@ impl BackendConfig for ArchiveSettings {
         (key == pack::PACK_SIZE)
             .then(|| pack::size(value).map(|size| self.pack_size = size))
             .or_else(|| check_setting(key, value))
+            .map(|result| result.map_err(String::from))
     }
 
     fn default_id(&self) -> String {

@@ -13,6 +13,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::registry::setting::Setting;
 use crate::backends::settings::flag;
 use crate::backends::url_options::UrlOptions;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 
 pub(crate) const REMOVABLE: Setting = Setting::new("removable", "Removable disk", "1")
@@ -58,15 +59,15 @@ pub(crate) fn disk_id(marker: Uuid) -> String {
 }
 
 /// Validates a URL parameter. Returns `None` if `key` is not one of this module's.
-pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<(), String>> {
+pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<()>> {
     if key == REMOVABLE.key {
         Some(flag(key, value).map(drop))
     } else if key == MAX_AWAY.key {
-        Some(parse_duration(value).map(drop).map_err(|error| format!("{key}: {error}")))
+        Some(parse_duration(value).map(drop).map_err(|error| usage(format!("{key}: {error}"))))
     } else if key == DISK.key {
         let is_valid = value.len() == DISK_DIGITS
             && value.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        let error = || "disk= is set by Cairn; to name the backend, use id=".to_owned();
+        let error = || usage("disk= is set by Cairn; to name the backend, use id=");
         Some(is_valid.then_some(()).ok_or_else(error))
     } else {
         None

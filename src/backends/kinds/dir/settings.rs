@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use crate::backends::layout::pack;
 use crate::backends::settings::flag;
+use crate::types::error::Result;
 
 /// Settings parsed from the URL of a directory backend.
 pub(crate) struct DirSettings {
@@ -19,7 +20,7 @@ impl DirSettings {
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not a directory setting.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
             "packs" => flag(key, value).map(|yes| self.packs = yes),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),

@@ -63,11 +63,11 @@ const SETTINGS: &[Setting] = &[
 
 impl BackendConfig for FilecoinSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
+        Some(Self::set(self, key, value)?.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {
-        Self::check(self)
+        Ok(Self::check(self)?)
     }
 
     fn default_id(&self) -> String {

@@ -10,6 +10,7 @@ use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::layout::pack;
 use crate::runtime::SecretSource;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 
 pub(super) const AUTH_HELP: &str = "the session key, as 64 hexadecimal digits";
@@ -31,31 +32,32 @@ pub(super) struct FilecoinSettings {
 }
 
 /// Parses an address. One in mixed case must have a valid checksum (EIP-55).
-fn account(key: &str, value: &str) -> Result<Account, String> {
+fn account(key: &str, value: &str) -> Result<Account> {
     let digits = value.strip_prefix("0x").unwrap_or_default();
     let Ok(account) = digits.parse::<Account>() else {
         // The value is not shown, because it may be a private key.
-        return Err(format!("{key}= must be an address: 0x and 40 hexadecimal digits"));
+        return Err(usage(format!("{key}= must be an address: 0x and 40 hexadecimal digits")));
     };
     let is_mixed = digits != digits.to_lowercase() && digits != digits.to_uppercase();
     if is_mixed && account.to_checksum(None) != value {
-        return Err(format!("{key}= has a wrong checksum: check it for typing errors"));
+        return Err(usage(format!("{key}= has a wrong checksum: check it for typing errors")));
     }
     Ok(account)
 }
 
-fn rpc_url(value: &str) -> Result<Url, String> {
+fn rpc_url(value: &str) -> Result<Url> {
     let url = Url::parse(value).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let url = url.filter(|url| url.query().is_none() && url.fragment().is_none());
-    let url = url.ok_or("write rpc=https://HOST/rpc/v1, and supply a token with rpc_auth=")?;
+    let url = url
+        .ok_or_else(|| usage("write rpc=https://HOST/rpc/v1, and supply a token with rpc_auth="))?;
     Address::with_root(&chain::SCHEME, &url).map(|_| url)
 }
 
 impl FilecoinSettings {
-    pub fn of(url: &Url) -> Result<Self, String> {
+    pub fn of(url: &Url) -> Result<Self> {
         let provider = Address::of(&provider::SCHEME, url)?;
         if provider.folder.is_empty() {
-            return Err(provider::SCHEME.usage.to_owned());
+            return Err(usage(provider::SCHEME.usage));
         }
         Ok(Self {
             provider,
@@ -69,7 +71,7 @@ impl FilecoinSettings {
         })
     }
 
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
             "wallet" => account(key, value).map(|account| self.wallet = account),
             "payee" => account(key, value).map(|account| self.payee = account),
@@ -80,26 +82,29 @@ impl FilecoinSettings {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.key = Some(source)),
             "funds_alarm" => parse_duration(value)
                 .map(|time| self.funds_alarm = time)
-                .map_err(|error| format!("funds_alarm: {error}")),
+                .map_err(|error| usage(format!("funds_alarm: {error}"))),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             "ca" => return self.provider.set(key, value),
             _ => return None,
         })
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<()> {
         if self.wallet.is_zero() {
-            return Err("add wallet=, the address that pays for the storage".to_owned());
+            return Err(usage("add wallet=, the address that pays for the storage"));
         }
         if self.payee.is_zero() {
-            return Err("add payee=, the provider's address from the provider registry".to_owned());
+            return Err(usage("add payee=, the provider's address from the provider registry"));
         }
         self.rpc().map(drop)
     }
 
     /// Returns the server of the chain's JSON-RPC API, and the path on it.
-    pub fn rpc(&self) -> Result<(Address, String), String> {
-        let url = self.rpc.as_ref().ok_or("add rpc=, the URL of a Filecoin node's JSON-RPC API")?;
+    pub fn rpc(&self) -> Result<(Address, String)> {
+        let url = self
+            .rpc
+            .as_ref()
+            .ok_or_else(|| usage("add rpc=, the URL of a Filecoin node's JSON-RPC API"))?;
         let mut server = url.clone();
         // Some services take a token in the path, so it is not part of the address in messages.
         server.set_path("");

@@ -6,6 +6,7 @@ use alloy_sol_types::{Eip712Domain, SolStruct, SolValue, eip712_domain};
 use k256::ecdsa::SigningKey;
 
 use super::settings::AUTH_HELP;
+use crate::types::error::{Result, usage};
 use crate::types::{Cid, Secret};
 
 mod message {
@@ -64,10 +65,10 @@ pub(super) struct Signer {
 
 impl Signer {
     /// Parses a private key. The error never contains it.
-    pub fn new(secret: &Secret) -> Result<Self, String> {
+    pub fn new(secret: &Secret) -> Result<Self> {
         let bytes = secret.expose().trim().parse::<B256>().ok();
         let key = bytes.and_then(|bytes| SigningKey::from_slice(bytes.as_slice()).ok());
-        let key = key.ok_or_else(|| format!("it must be {AUTH_HELP}"))?;
+        let key = key.ok_or_else(|| usage(format!("it must be {AUTH_HELP}")))?;
         let point = key.verifying_key().to_sec1_point(false);
         Ok(Self { address: Address::from_raw_public_key(&point.as_bytes()[1..]), key })
     }

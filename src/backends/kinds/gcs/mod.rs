@@ -22,6 +22,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::types::Secret;
+use crate::types::error::{Result, usage};
 
 /// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "a service account's JSON key";
@@ -41,16 +42,16 @@ pub(crate) struct GoogleSettings {
 
 impl GoogleSettings {
     /// Parses the bucket and prefix. Query parameters are applied with [`Self::set`].
-    pub(crate) fn of(url: &Url) -> Result<Self, String> {
+    pub(crate) fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         let bucket = url.host_str().unwrap_or_default();
         // Names with dots may have up to 222 characters (see "About Cloud Storage buckets").
         let fits = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
         if !fits || bucket.chars().any(|c| c.is_ascii_uppercase()) || url.port().is_some() {
-            return Err(format!(
+            return Err(usage(format!(
                 "`{bucket}` is not a valid bucket name (a-z, 0-9, -, _ and .): write \
                  gcs://BUCKET/PREFIX"
-            ));
+            )));
         }
         let common = CommonSettings::of(url)?;
         Ok(Self { bucket: bucket.to_owned(), common, anonymous: false, storage_class: None })
@@ -139,24 +140,25 @@ impl GoogleSettings {
 
 impl BackendConfig for GoogleSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
+        let result = match key {
             "anonymous" => flag(key, value).map(|yes| self.anonymous = yes),
             "storage_class" if CLASSES.contains(&value) => {
                 self.storage_class = Some(value.to_owned());
                 Ok(())
             }
             "storage_class" => {
-                Err(format!("storage_class={value}: write one of {}", CLASSES.join(", ")))
+                Err(usage(format!("storage_class={value}: write one of {}", CLASSES.join(", "))))
             }
-            _ => return self.common.set(key, value, AUTH_HELP),
-        })
+            _ => self.common.set(key, value, AUTH_HELP)?,
+        };
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {
         if self.anonymous && self.common.auth.is_some() {
             return Err("anonymous=1 conflicts with auth=: remove one of them".into());
         }
-        self.common.check()
+        Ok(self.common.check()?)
     }
 
     fn default_id(&self) -> String {

@@ -47,7 +47,7 @@ fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
 
 impl BackendConfig for KuboConfig {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        self.address.set(key, value)
+        Some(self.address.set(key, value)?.map_err(String::from))
     }
 
     fn default_id(&self) -> String {

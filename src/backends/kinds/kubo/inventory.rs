@@ -40,12 +40,10 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
         let len = Ipld::Integer((*len).into());
         Some(Ipld::List(vec![Ipld::Link(raw(id)), Ipld::Integer(codec.into()), len]))
     };
-    let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
     let list: Option<Vec<Ipld>> = rows.iter().map(row).collect();
     let list = list.ok_or_else(|| {
-        invalid(
-            "a CID has an unsupported hash function or codec; IPFS backends need a 256-bit digest"
-                .into(),
+        BackendError::invalid(
+            "a CID has an unsupported hash function or codec; IPFS backends need a 256-bit digest",
         )
     })?;
     let map = Ipld::Map(BTreeMap::from([
@@ -53,7 +51,7 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
         ("id".to_owned(), Ipld::Bytes(id.as_bytes().to_vec())),
         ("blocks".to_owned(), Ipld::List(list)),
     ]));
-    let data = serde_ipld_dagcbor::to_vec(&map).map_err(|error| invalid(error.to_string()))?;
+    let data = serde_ipld_dagcbor::to_vec(&map).map_err(BackendError::invalid)?;
     Ok(Block { cid: cid::v1(cid::DAG_CBOR, &cid::sha256(&data)), data: data.into() })
 }
 

@@ -227,9 +227,10 @@ impl Publisher {
     /// # Errors
     /// `Invalid` if `path` is malformed or holds something else.
     pub async fn show_at(&self, path: &str, root: Option<&Cid>) -> Result<(), BackendError> {
-        let invalid = |message: String| BackendError::new(ErrorKind::Invalid, message);
         if !path.starts_with('/') || path.ends_with('/') {
-            return Err(invalid(format!("{path} is not a valid MFS path: write /NAME")));
+            return Err(BackendError::invalid(format!(
+                "{path} is not a valid MFS path: write /NAME"
+            )));
         }
         match self.rpc.ask::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
@@ -243,7 +244,7 @@ impl Publisher {
                          remove it with `ipfs files rm -r {path}`",
                         self.rpc.at()
                     );
-                    return Err(invalid(message));
+                    return Err(BackendError::invalid(message));
                 }
             }
             Err(error) if is_absent(&error) || error.message.contains("does not exist") => {

@@ -12,6 +12,7 @@ use crate::backends::http::client;
 use crate::backends::layout::pack;
 pub(crate) use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
+use crate::types::error::{Error, Result, usage};
 use crate::types::printable;
 
 /// Maximum prefix length in bytes. Cairn's keys need about 100 more bytes after the prefix.
@@ -23,7 +24,7 @@ pub(crate) fn is_plain(text: &str, more: &str) -> bool {
 
 /// Returns the percent-decoded key prefix from the URL path, without leading or trailing slashes.
 /// It may be empty.
-pub(crate) fn prefix(url: &Url) -> Result<String, String> {
+pub(crate) fn prefix(url: &Url) -> Result<String> {
     let path = percent_decode_str(url.path()).decode_utf8_lossy();
     let prefix = path.trim_matches('/');
     // opendal trims spaces, and Azure reads a backslash as a slash.
@@ -33,16 +34,16 @@ pub(crate) fn prefix(url: &Url) -> Result<String, String> {
     if prefix.is_empty() || is_valid && prefix.len() <= PREFIX_MAX {
         return Ok(prefix.to_owned());
     }
-    Err(format!(
+    Err(usage(format!(
         "`{}` is not a valid prefix: use at most {PREFIX_MAX} bytes of printable UTF-8, with single \
          slashes, no backslash and no space beside a slash",
         printable(prefix)
-    ))
+    )))
 }
 
 /// Parses an endpoint URL that has no path. `auth_help` describes what `auth=` expects, and is
 /// shown if the URL contains a secret.
-pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
+pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url> {
     let url = server(value, auth_help)?;
     if url.path() == "/" {
         return Ok(url);
@@ -51,7 +52,7 @@ pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
 }
 
 /// Like [`endpoint`], but allows a path.
-fn server(value: &str, auth_help: &str) -> Result<Url, String> {
+fn server(value: &str, auth_help: &str) -> Result<Url> {
     let Ok(url) = Url::parse(value) else { return Err(wrong("is not a URL")) };
     client::refuse_credentials(&url, auth_help)?;
     if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
@@ -63,8 +64,8 @@ fn server(value: &str, auth_help: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-fn wrong(what: &str) -> String {
-    format!("the endpoint {what}: write endpoint=https://HOST or http://HOST:PORT")
+fn wrong(what: &str) -> Error {
+    usage(format!("the endpoint {what}: write endpoint=https://HOST or http://HOST:PORT"))
 }
 
 /// Returns the URL's host, with the port if it is not the default.
@@ -88,7 +89,7 @@ pub(crate) struct CommonSettings {
 }
 
 impl CommonSettings {
-    pub fn of(url: &Url) -> Result<Self, String> {
+    pub fn of(url: &Url) -> Result<Self> {
         Ok(Self {
             prefix: prefix(url)?,
             endpoint: None,
@@ -101,7 +102,7 @@ impl CommonSettings {
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not a common setting.
-    pub fn set(&mut self, key: &str, value: &str, auth_help: &str) -> Option<Result<(), String>> {
+    pub fn set(&mut self, key: &str, value: &str, auth_help: &str) -> Option<Result<()>> {
         Some(match key {
             "endpoint" => server(value, auth_help).map(|url| self.endpoint = Some(url)),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
@@ -114,15 +115,15 @@ impl CommonSettings {
     }
 
     /// Validates the endpoint and its combination with the other settings.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<()> {
         if self.ca.is_some() && self.endpoint.as_ref().is_some_and(|url| url.scheme() == "http") {
-            return Err("ca= needs an endpoint with https".to_owned());
+            return Err(usage("ca= needs an endpoint with https"));
         }
         let path = self.endpoint.as_ref().map(Url::path).unwrap_or_default();
         if is_plain(path, "/-_.") {
             return Ok(());
         }
-        Err("endpoint= has more than a host, a port and a path".to_owned())
+        Err(usage("endpoint= has more than a host, a port and a path"))
     }
 
     /// Returns whether the endpoint is a loopback address.
@@ -155,8 +156,8 @@ impl CommonSettings {
         builder: impl Builder,
         at: &str,
     ) -> Result<(Operator, Transport), BackendError> {
-        let invalid = |reason: String| BackendError::new(ErrorKind::Invalid, reason);
-        let transport = Transport::open(self.ca.as_deref(), self.is_loopback()).map_err(invalid)?;
+        let transport = Transport::open(self.ca.as_deref(), self.is_loopback())
+            .map_err(BackendError::invalid)?;
         let operator =
             Operator::new(builder).map(|operator| (transport.serve(operator), transport));
         operator.map_err(|error| {

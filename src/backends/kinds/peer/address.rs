@@ -6,6 +6,7 @@ use url::{Host, Url};
 
 use crate::backends::http::client;
 use crate::runtime::SecretSource;
+use crate::types::error::{Result, usage};
 
 /// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the node's access token";
@@ -29,23 +30,23 @@ impl Address {
     ///
     /// # Errors
     /// Returns a message that describes the problem and the correct syntax.
-    pub fn of(url: &Url) -> Result<Self, String> {
+    pub fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         let write = "write cairn://HOST:7180, where `cairn serve` listens";
-        let name = url.host_str().filter(|name| !name.is_empty()).ok_or(write)?;
-        let host = Host::parse(&name.to_ascii_lowercase()).map_err(|_| write)?;
+        let name = url.host_str().filter(|name| !name.is_empty()).ok_or_else(|| usage(write))?;
+        let host = Host::parse(&name.to_ascii_lowercase()).map_err(|_| usage(write))?;
         if !matches!(url.path(), "" | "/") {
-            return Err(format!("a node has no folders: {write}"));
+            return Err(usage(format!("a node has no folders: {write}")));
         }
         let tls = url.scheme() == "cairn+https";
         Ok(Self { tls, host, port: url.port().unwrap_or(PORT), auth: None, ca: None })
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not a storage node parameter.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "ca" if !self.tls => Err("ca= requires cairn+https://".into()),
+            "ca" if !self.tls => Err(usage("ca= requires cairn+https://")),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
         })
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     fn address(text: &str) -> Result<Address, String> {
-        Address::of(&text.parse().unwrap())
+        Ok(Address::of(&text.parse().unwrap())?)
     }
 
     #[test]

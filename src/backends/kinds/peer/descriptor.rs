@@ -31,7 +31,7 @@ fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
 
 impl BackendConfig for Address {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
+        Some(Self::set(self, key, value)?.map_err(String::from))
     }
 
     fn default_id(&self) -> String {

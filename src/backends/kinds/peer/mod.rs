@@ -68,7 +68,7 @@ impl NodeClient {
         };
         let mut token = None;
         if let Some(source) = &address.auth {
-            let text = source.read_token().map_err(denied)?;
+            let text = source.read_token().map_err(|error| denied(error.into()))?;
             let value = HeaderValue::from_str(&format!("Bearer {}", text.expose()));
             let mut value = value.map_err(|_| {
                 denied("it contains characters that are not allowed in an HTTP header".into())
@@ -82,7 +82,7 @@ impl NodeClient {
         let base = Url::parse(&address.base()).map_err(|error| invalid(error.to_string()))?;
         let queues = SendQueues::default();
         let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
-            .map_err(invalid)?;
+            .map_err(|error| invalid(error.into()))?;
         Ok(Self { client, queues, base, at, token, store: None })
     }
 

@@ -62,7 +62,6 @@ pub(crate) fn open(
     options: PlaceOptions,
     dir: Option<&Path>,
 ) -> Result<BundleBackend<PinataAccount>, BackendError> {
-    let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
     let address = settings.api();
     let api = Rpc::new(&address)?;
     let again = api.with_new_client(&address)?;
@@ -73,7 +72,7 @@ pub(crate) fn open(
     )?;
     let account = PinataAccount {
         uploads: Rpc::new(&settings.uploads())?,
-        gateway: Rpc::new(&settings.gateway().map_err(invalid)?)?,
+        gateway: Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?,
         holders: Holders::at_account(&settings.folder),
         folder: settings.folder.clone(),
         shown: settings.shown(),

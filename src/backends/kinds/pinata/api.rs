@@ -89,7 +89,7 @@ impl File {
             Some(text) => match Dead::parse(text) {
                 Ok(dead) => dead,
                 Err(why) => {
-                    tracing::warn!(id = self.id, why, "ignoring a bundle with a bad dead list");
+                    tracing::warn!(id = self.id, %why, "ignoring a bundle with a bad dead list");
                     return None;
                 }
             },

@@ -13,6 +13,7 @@ use crate::backends::http::client;
 use crate::backends::http::error::ErrorHints;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::runtime::SecretSource;
+use crate::types::error::{Error, ErrorCode, Result};
 
 /// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the JWT of an API key";
@@ -67,16 +68,17 @@ impl PinataSettings {
     ///
     /// # Errors
     /// Returns a message that describes the problem and the correct syntax.
-    pub fn of(url: &Url) -> Result<Self, String> {
+    pub fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         if url.port().is_some() || !url.path().trim_matches('/').is_empty() {
-            return Err(
-                "write pinata://FOLDER, or pinata:// alone; use api= for a different API address"
-                    .to_owned(),
-            );
+            return Err(Error::from_source(
+                ErrorCode::Usage,
+                "write pinata://FOLDER, or pinata:// alone; use api= for a different API address",
+            ));
         }
-        let folder = folder(url.host_str().unwrap_or_default())
-            .map_err(|why| format!("the folder after pinata:// {why}"))?;
+        let folder = folder(url.host_str().unwrap_or_default()).map_err(|why| {
+            Error::from_source(ErrorCode::Usage, format!("the folder after pinata:// {why}"))
+        })?;
         Ok(Self {
             folder,
             api: Address::of_setting(&API, "api", "https://api.pinata.cloud/v3")?,
@@ -104,8 +106,11 @@ impl PinataSettings {
     }
 
     /// Returns the gateway that blocks are read from. `check` ensures that one is set.
-    pub(super) fn gateway(&self) -> Result<Address, String> {
-        let gateway = self.gateway.as_ref().ok_or_else(|| GATEWAY.usage.to_owned())?;
+    pub(super) fn gateway(&self) -> Result<Address> {
+        let gateway = self
+            .gateway
+            .as_ref()
+            .ok_or_else(|| Error::from_source(ErrorCode::Usage, GATEWAY.usage))?;
         Ok(self.with_access(gateway, self.gateway_auth.as_ref()))
     }
 
@@ -122,11 +127,11 @@ impl PinataSettings {
 
 impl BackendConfig for PinataSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
+        let result = match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "gateway_auth" => client::auth(value, "a gateway key")
                 .map(|source| self.gateway_auth = Some(source))
-                .map_err(|why| format!("gateway_{why}")),
+                .map_err(|why| Error::from_source(ErrorCode::Usage, format!("gateway_{why}"))),
             "gateway" => {
                 Address::of_setting(&GATEWAY, key, value).map(|at| self.gateway = Some(at))
             }
@@ -134,7 +139,8 @@ impl BackendConfig for PinataSettings {
             "uploads" => Address::of_setting(&UPLOADS, key, value).map(|at| self.uploads = at),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
-        })
+        };
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {

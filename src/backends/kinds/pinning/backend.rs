@@ -89,21 +89,20 @@ impl PinningBackend {
         options: PlaceOptions,
         create: bool,
     ) -> Result<Self, BackendError> {
-        let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
         let address = &settings.address;
         let rpc = Rpc::new(address)?;
         let again = rpc.with_new_client(address)?;
         client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
             handshake(&again).await
         })?;
-        let kubo = settings.kubo().map_err(invalid)?;
-        let gateway = Rpc::new(&settings.gateway().map_err(invalid)?)?;
+        let kubo = settings.kubo().map_err(BackendError::invalid)?;
+        let gateway = Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?;
         let peer = Rpc::new(&kubo)?;
         let staging = OnceCell::new();
         if create {
             let opened = KuboBackend::open(&kubo, PlaceOptions::default(), false, None);
             let opened = opened.map_err(|error| Staging::says(error, rpc.at()))?;
-            staging.set(Arc::new(opened)).map_err(|error| invalid(error.to_string()))?;
+            staging.set(Arc::new(opened)).map_err(BackendError::invalid)?;
         }
         Ok(Self {
             domain: options.domain_or(&address.failure_domain()),

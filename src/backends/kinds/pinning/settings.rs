@@ -14,6 +14,7 @@ use crate::backends::kinds::kubo::KUBO;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
+use crate::types::error::{Error, ErrorCode, Result};
 
 /// URL scheme and defaults of the Pinning Service API.
 static SERVICE: Scheme = Scheme {
@@ -55,13 +56,13 @@ impl PinningSettings {
     ///
     /// # Errors
     /// Returns a message that describes the problem and the correct syntax.
-    pub fn of(url: &Url) -> Result<Self, String> {
+    pub fn of(url: &Url) -> Result<Self> {
         let address = Address::with_root(&SERVICE, url)?;
         Ok(Self { address, kubo: None, kubo_auth: None, gateway: None, keep: false })
     }
 
     /// Returns the address of the staging node, with a folder reserved for staging.
-    pub(super) fn kubo(&self) -> Result<Address, String> {
+    pub(super) fn kubo(&self) -> Result<Address> {
         let mut kubo = match &self.kubo {
             Some(kubo) => kubo.clone(),
             None => kubo("ipfs://127.0.0.1:5001")?,
@@ -75,36 +76,43 @@ impl PinningSettings {
     }
 
     /// Returns the gateway that blocks are read from. `check` ensures that one is set.
-    pub(super) fn gateway(&self) -> Result<Address, String> {
-        let mut gateway = self.gateway.clone().ok_or_else(|| GATEWAY.usage.to_owned())?;
+    pub(super) fn gateway(&self) -> Result<Address> {
+        let mut gateway = self
+            .gateway
+            .clone()
+            .ok_or_else(|| Error::from_source(ErrorCode::Usage, GATEWAY.usage))?;
         gateway.ca.clone_from(&self.address.ca);
         Ok(gateway)
     }
 }
 
-fn kubo(value: &str) -> Result<Address, String> {
+fn kubo(value: &str) -> Result<Address> {
     Address::of_server(&KUBO, value)?.ok_or_else(|| {
-        format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node")
+        Error::from_source(
+            ErrorCode::Usage,
+            format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node"),
+        )
     })
 }
 
 impl BackendConfig for PinningSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Some(match key {
-            "folder" => folder(value)
-                .map(|folder| self.address.folder = folder)
-                .map_err(|why| format!("folder={value}: it {why}")),
+        let result = match key {
+            "folder" => folder(value).map(|folder| self.address.folder = folder).map_err(|why| {
+                Error::from_source(ErrorCode::Usage, format!("folder={value}: it {why}"))
+            }),
             "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| format!("kubo_{why}")),
+                .map_err(|why| Error::from_source(ErrorCode::Usage, format!("kubo_{why}"))),
             "gateway" => Address::of_setting(&GATEWAY, key, value)
                 .map(|gateway| self.gateway = Some(gateway)),
             "keep" => flag(key, value).map(|yes| self.keep = yes),
             // Durability is the service's responsibility and cannot be overridden.
             "durable" => return None,
-            _ => return self.address.set(key, value),
-        })
+            _ => self.address.set(key, value)?,
+        };
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {

@@ -70,7 +70,7 @@ const PROGRAM: Setting = Setting::new("program", "rclone program", "/usr/local/b
 
 impl BackendConfig for RcloneSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        Self::set(self, key, value)
+        Some(Self::set(self, key, value)?.map_err(String::from))
     }
 
     fn default_id(&self) -> String {

@@ -9,6 +9,7 @@ use super::process::Launcher;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack;
 use crate::backends::settings::flag;
+use crate::types::error::{Error, ErrorCode, Result};
 
 pub(super) const USAGE: &str = "rclone://REMOTE/PATH";
 pub(super) const DRIVE_USAGE: &str = "gdrive://FOLDER";
@@ -31,26 +32,34 @@ pub(crate) struct RcloneSettings {
     pub(super) pack_size: usize,
 }
 
-fn decoded(text: &str) -> Result<String, String> {
+fn decoded(text: &str) -> Result<String> {
     let text = percent_decode_str(text).decode_utf8();
-    text.map(String::from).map_err(|_| "the address must be valid UTF-8".to_owned())
+    text.map(String::from)
+        .map_err(|_| Error::from_source(ErrorCode::Usage, "the address must be valid UTF-8"))
 }
 
 /// Returns the percent-decoded host and path.
-fn address(url: &Url, usage: &str) -> Result<(String, String), String> {
+fn address(url: &Url, usage: &str) -> Result<(String, String)> {
     if !url.username().is_empty() || url.port().is_some() {
-        return Err(format!("write {usage}, with `@` as %40"));
+        return Err(Error::from_source(
+            ErrorCode::Usage,
+            format!("write {usage}, with `@` as %40"),
+        ));
     }
     Ok((decoded(url.host_str().unwrap_or_default())?, decoded(url.path())?))
 }
 
-fn absolute(key: &str, value: &str) -> Result<PathBuf, String> {
+fn absolute(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
-    if path.is_absolute() { Ok(path) } else { Err(format!("{key}={value}: use an absolute path")) }
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(Error::from_source(ErrorCode::Usage, format!("{key}={value}: use an absolute path")))
+    }
 }
 
 impl RcloneSettings {
-    fn new(remote: &str, path: &str, usage: &str) -> Result<Self, String> {
+    fn new(remote: &str, path: &str, usage: &str) -> Result<Self> {
         let path = path.trim_end_matches('/');
         let mut parts = path.strip_prefix('/').unwrap_or(path).split('/');
         // rclone's download route encloses the remote in brackets.
@@ -59,7 +68,10 @@ impl RcloneSettings {
             || path.contains(is_refused)
             || path.len() > PATH_MAX
         {
-            return Err(format!("specify a dedicated folder, without brackets: write {usage}"));
+            return Err(Error::from_source(
+                ErrorCode::Usage,
+                format!("specify a dedicated folder, without brackets: write {usage}"),
+            ));
         }
         Ok(Self {
             remote: remote.to_owned(),
@@ -72,24 +84,27 @@ impl RcloneSettings {
         })
     }
 
-    pub(super) fn of(url: &Url) -> Result<Self, String> {
+    pub(super) fn of(url: &Url) -> Result<Self> {
         let (remote, path) = address(url, USAGE)?;
         // Only a name is allowed. A connection string can hold secrets and run programs.
         let is_name = remote.chars().all(|c| c.is_alphanumeric() || "_-.+@ ".contains(c));
         if remote.is_empty() || !is_name || remote.starts_with(['-', ' ']) {
-            return Err(format!("write {USAGE}, with a name from `rclone listremotes`"));
+            return Err(Error::from_source(
+                ErrorCode::Usage,
+                format!("write {USAGE}, with a name from `rclone listremotes`"),
+            ));
         }
         Self::new(&remote, path.strip_prefix('/').unwrap_or(&path), USAGE)
     }
 
-    pub(super) fn of_drive(url: &Url) -> Result<Self, String> {
+    pub(super) fn of_drive(url: &Url) -> Result<Self> {
         let (first, rest) = address(url, DRIVE_USAGE)?;
         let settings =
             Self::new(DRIVE_REMOTE, (first + &rest).trim_start_matches('/'), DRIVE_USAGE)?;
         Ok(Self { account: Some("default".into()), pack_size: DRIVE_PACK_SIZE, ..settings })
     }
 
-    pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         let is_name = value.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
         Some(match key {
             "program" => absolute(key, value).map(|path| self.program = Some(path)),
@@ -99,7 +114,10 @@ impl RcloneSettings {
                 self.account = Some(value.to_owned());
                 Ok(())
             }
-            "account" => Err("account= must consist of letters, digits, - and _".to_owned()),
+            "account" => Err(Error::from_source(
+                ErrorCode::Usage,
+                "account= must consist of letters, digits, - and _",
+            )),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             _ => return None,
         })

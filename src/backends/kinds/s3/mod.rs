@@ -32,6 +32,7 @@ use crate::backends::http::client;
 use crate::backends::notice::Topic;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::types::Timestamp;
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 use crate::types::input::time::{parse_time, rfc3339};
 
@@ -95,24 +96,25 @@ pub(crate) struct S3Settings {
 
 impl S3Settings {
     /// Parses the bucket and prefix. Query parameters are applied with [`Self::set`].
-    pub(crate) fn of(url: &Url) -> Result<Self, String> {
+    pub(crate) fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         if url.port().is_some() {
-            return Err("a bucket has no port: write s3://BUCKET/PREFIX?endpoint=http://HOST:PORT"
-                .to_owned());
+            return Err(usage(
+                "a bucket has no port: write s3://BUCKET/PREFIX?endpoint=http://HOST:PORT",
+            ));
         }
         let bucket = url.host_str().unwrap_or_default();
         let fits = (3..=63).contains(&bucket.len()) && is_plain(bucket, ".-_");
         if !fits || !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-            return Err(format!(
+            return Err(usage(format!(
                 "`{bucket}` is not a valid bucket name (3 to 63 letters, digits and .-_): write \
                  s3://BUCKET/PREFIX"
-            ));
+            )));
         }
         if bucket.ends_with("--x-s3") {
             let reason = "directory buckets (S3 Express) are not supported because their listings are \
                  unordered: use another bucket";
-            return Err(reason.to_owned());
+            return Err(usage(reason));
         }
         Ok(Self {
             bucket: bucket.to_owned(),
@@ -364,11 +366,13 @@ impl S3Settings {
 }
 
 /// Parses `as_of=`. The URL is stored, so its meaning must not depend on when it is read.
-fn absolute_time(value: &str) -> Result<Timestamp, String> {
+fn absolute_time(value: &str) -> Result<Timestamp> {
     let at = |now| parse_time(value, Timestamp::from_system(now));
     match at(SystemTime::now()) {
         Ok(time) if at(SystemTime::UNIX_EPOCH) == Ok(time) => Ok(time),
-        _ => Err(format!("as_of={value}: write a date and time, such as 2026-12-24T18:00:00Z")),
+        _ => Err(usage(format!(
+            "as_of={value}: write a date and time, such as 2026-12-24T18:00:00Z"
+        ))),
     }
 }
 
@@ -380,65 +384,65 @@ impl BackendConfig for S3Settings {
                 self.region = Some(value.to_owned());
                 Ok(())
             }
-            "region" => Err(format!("region={value}: write its name, such as eu-central-1")),
+            "region" => Err(usage(format!("region={value}: write its name, such as eu-central-1"))),
             "style" => match value {
                 "path" | "virtual" => {
                     let path = value == "path";
                     self.style = Some(if path { Style::Path } else { Style::Virtual });
                     Ok(())
                 }
-                _ => Err(format!("style={value}: write path or virtual")),
+                _ => Err(usage(format!("style={value}: write path or virtual"))),
             },
             "profile" if !value.is_empty() && is_plain(value, "-_.@+ ") => {
                 self.profile = Some(value.to_owned());
                 Ok(())
             }
-            "profile" => Err(format!("profile={value}: write the name of a profile")),
+            "profile" => Err(usage(format!("profile={value}: write the name of a profile"))),
             "storage_class" if CLASSES.contains(&value) => {
                 self.storage_class = Some(value.to_owned());
                 Ok(())
             }
-            "storage_class" => Err(format!(
+            "storage_class" => Err(usage(format!(
                 "storage_class={value}: write one of {}; objects in archive classes cannot be \
                  read on demand",
                 CLASSES.join(", ")
-            )),
+            ))),
             "sse" => match value {
                 "AES256" | "aws:kms" => {
                     self.sse = Some(value.to_owned());
                     Ok(())
                 }
-                _ => Err(format!("sse={value}: write AES256 or aws:kms")),
+                _ => Err(usage(format!("sse={value}: write AES256 or aws:kms"))),
             },
             "sse_key" if !value.is_empty() && is_plain(value, "-_:/") => {
                 self.sse_key = Some(value.to_owned());
                 Ok(())
             }
-            "sse_key" => Err("sse_key= is the id or ARN of a KMS key (not the key)".to_owned()),
+            "sse_key" => Err(usage("sse_key= is the id or ARN of a KMS key (not the key)")),
             "checksum" => match value {
                 "crc32c" => Ok(Checksum::Crc32c),
                 "md5" => Ok(Checksum::Md5),
                 "none" => Ok(Checksum::None),
-                _ => Err(format!("checksum={value}: write crc32c, md5 or none")),
+                _ => Err(usage(format!("checksum={value}: write crc32c, md5 or none"))),
             }
             .map(|checksum| self.checksum = checksum),
             // It only accepts a warning.
             "durable" => flag(key, value).map(drop),
             "lock" => match parse_duration(value) {
                 Ok(period) if LOCK_PERIODS.contains(&period) => Ok(period),
-                _ => Err(format!("lock={value}: write a time from 1d to 10y, such as 30d")),
+                _ => Err(usage(format!("lock={value}: write a time from 1d to 10y, such as 30d"))),
             }
             .map(|period| self.lock = Some(period)),
             "lock_mode" => match value {
                 "compliance" => Ok("COMPLIANCE"),
                 "governance" => Ok("GOVERNANCE"),
-                _ => Err(format!("lock_mode={value}: write compliance or governance")),
+                _ => Err(usage(format!("lock_mode={value}: write compliance or governance"))),
             }
             .map(|mode| self.lock_mode = Some(mode)),
             "as_of" => absolute_time(value).map(|time| self.as_of = Some(time)),
-            _ => return self.common.set(key, value, AUTH_HELP),
+            _ => self.common.set(key, value, AUTH_HELP)?,
         };
-        Some(result)
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {
@@ -451,7 +455,7 @@ impl BackendConfig for S3Settings {
         if self.style() == Style::Virtual && self.bucket.contains('.') {
             return Err(format!("no certificate covers {}.HOST: write style=path", self.bucket));
         }
-        self.common.check()
+        Ok(self.common.check()?)
     }
 
     fn default_id(&self) -> String {

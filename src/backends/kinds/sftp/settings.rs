@@ -11,6 +11,7 @@ use url::{Host, Url};
 
 use crate::backends::http::client;
 use crate::backends::settings::flag;
+use crate::types::error::{Result, usage};
 
 const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for a folder in the user's home \
      directory";
@@ -46,44 +47,41 @@ fn is_plain(text: &str, more: &str) -> bool {
     !text.is_empty() && !text.starts_with('-') && text.chars().all(plain)
 }
 
-fn file(key: &str, value: &str) -> Result<PathBuf, String> {
+fn file(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     // ssh(1) expands `%` and `~` in some options.
     let fits = path.is_absolute() && !value.contains(['%', '"', '$']);
-    if fits { Ok(path) } else { Err(format!("{key}={value}: use an absolute path")) }
+    if fits { Ok(path) } else { Err(usage(format!("{key}={value}: use an absolute path"))) }
 }
 
 impl SftpSettings {
     /// Parses the user, host, port and directory.
-    ///
-    /// # Errors
-    /// Returns a message that describes the problem and the correct syntax.
-    pub(crate) fn of(url: &Url) -> Result<Self, String> {
+    pub(crate) fn of(url: &Url) -> Result<Self> {
         if url.password().is_some() {
-            return Err(format!(
+            return Err(usage(format!(
                 "passwords are not allowed in a URL, because process lists, logs and the \
                  volume's metadata expose it, and SSH accepts them only interactively: supply \
                  {}; change the exposed password",
                 AUTH_HELP.trim_start_matches("nothing: ")
-            ));
+            )));
         }
         let user = Some(url.username()).filter(|user| !user.is_empty());
         if let Some(user) = user.filter(|user| !is_plain(user, "-_.+")) {
-            return Err(format!("`{user}` is not a valid user name: {USAGE}"));
+            return Err(usage(format!("`{user}` is not a valid user name: {USAGE}")));
         }
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         if !is_plain(host, "-_.:") {
-            return Err(USAGE.to_owned());
+            return Err(usage(USAGE));
         }
         let path = percent_decode_str(url.path()).decode_utf8();
-        let path = path.map_err(|_| "the folder name must be valid UTF-8".to_owned())?;
+        let path = path.map_err(|_| usage("the folder name must be valid UTF-8"))?;
         let path = path.trim_end_matches('/');
         let folder = path.strip_prefix("/~/").unwrap_or(path);
         let parts_fit = folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
         let begins = folder.split('/').next().is_some_and(|part| !matches!(part, "." | ".."));
         let is_named = !matches!(folder, "" | "/~");
         if !is_named || !parts_fit || !begins || folder.chars().any(char::is_control) {
-            return Err(format!("specify a dedicated folder: {USAGE}"));
+            return Err(usage(format!("specify a dedicated folder: {USAGE}")));
         }
         Ok(Self {
             user: user.map(str::to_owned),
@@ -98,7 +96,7 @@ impl SftpSettings {
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not an SFTP setting.
-    pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         let place = match key {
             "identity" => &mut self.identity,
             "config" => &mut self.config,

@@ -30,6 +30,7 @@ use crate::backends::http::address::AUTH_HELP;
 use crate::backends::http::client;
 use crate::backends::layout::pack;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
+use crate::types::error::{Result, usage};
 
 const USAGE: &str = "write webdavs://HOST/folder, or webdav://HOST:PORT/folder without TLS";
 /// Maximum length of the directory path in bytes. Leaves room for the server's own prefix and for
@@ -46,22 +47,22 @@ pub(crate) struct WebdavSettings {
 
 impl WebdavSettings {
     /// Parses the server and directory. Query parameters are applied with [`Self::set`].
-    pub(crate) fn of(url: &Url) -> Result<Self, String> {
+    pub(crate) fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         let scheme = if url.scheme() == "webdavs" { "https" } else { "http" };
-        let host = url.host_str().filter(|host| !host.is_empty()).ok_or(USAGE)?;
+        let host = url.host_str().filter(|host| !host.is_empty()).ok_or_else(|| usage(USAGE))?;
         let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let endpoint = Url::parse(&format!("{scheme}://{}{port}", host.to_ascii_lowercase()));
         let folder = percent_decode_str(url.path()).decode_utf8();
-        let folder = folder.map_err(|_| "the folder name must be valid UTF-8".to_owned())?;
+        let folder = folder.map_err(|_| usage("the folder name must be valid UTF-8"))?;
         let folder = folder.trim_matches('/');
         let parts_fit = folder.split('/').all(|part| !matches!(part, "" | "." | ".."));
         if !parts_fit || folder.len() > FOLDER_MAX || folder.chars().any(char::is_control) {
-            return Err(format!("specify a dedicated folder: {USAGE}"));
+            return Err(usage(format!("specify a dedicated folder: {USAGE}")));
         }
         let common = CommonSettings {
             prefix: folder.to_owned(),
-            endpoint: Some(endpoint.map_err(|_| USAGE)?),
+            endpoint: Some(endpoint.map_err(|_| usage(USAGE))?),
             ca: None,
             auth: None,
             conditional: true,
@@ -168,12 +169,13 @@ impl Extension for Dav {
 
 impl BackendConfig for WebdavSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        match key {
-            "durable" => Some(flag(key, value).map(|yes| self.durable = yes)),
+        let result = match key {
+            "durable" => flag(key, value).map(|yes| self.durable = yes),
             // The endpoint is part of the URL, and every server supports conditional creation.
-            "endpoint" | "conditional" => None,
-            _ => self.common.set(key, value, AUTH_HELP),
-        }
+            "endpoint" | "conditional" => return None,
+            _ => self.common.set(key, value, AUTH_HELP)?,
+        };
+        Some(result.map_err(String::from))
     }
 
     fn check(&self) -> Result<(), String> {

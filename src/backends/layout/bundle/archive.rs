@@ -17,6 +17,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::car::archive;
 use crate::backends::layout::pack::label;
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
+use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, cid};
 
 /// Name of the directory entry that holds the label.
@@ -118,10 +119,10 @@ impl Dead {
     ///
     /// # Errors
     /// Fails if the text is not base64url or is too long.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let bits = Base::Base64Url.decode(text).map_err(|error| error.to_string())?;
+    pub fn parse(text: &str) -> Result<Self> {
+        let bits = Base::Base64Url.decode(text).map_err(|error| damaged(error.to_string()))?;
         if bits.len() > BLOCKS_MAX / 8 {
-            return Err(format!("it lists more than {BLOCKS_MAX} blocks"));
+            return Err(damaged(format!("it lists more than {BLOCKS_MAX} blocks")));
         }
         let set = |at: &u32| bits[*at as usize / 8] & (1 << (at % 8)) != 0;
         Ok(Self((0..bits.len() as u32 * 8).filter(set).collect()))

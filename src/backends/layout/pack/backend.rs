@@ -323,7 +323,7 @@ impl PackBackend {
                 continue;
             };
             let data = form.data(read, (id, at.len), &part);
-            return data.map(Some).map_err(|why| self.corrupt(&at.pack, &why));
+            return data.map(Some).map_err(|why| self.corrupt(&at.pack, &why.to_string()));
         }
         Err(self.contended())
     }

@@ -9,12 +9,13 @@ use std::ops::Range;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::label::{self, BLOCKS_MAX, Contents, FormatError, Label, Read, Row, Sealed, lost};
+use super::label::{self, BLOCKS_MAX, Contents, Label, Read, Row, Sealed, lost};
 use crate::content::car::{
     IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
     varint_len,
 };
 use crate::runtime::buffers::Buffer;
+use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, cid};
 
 /// Size of the initial read, which covers the header and most labels.
@@ -49,8 +50,8 @@ pub(super) fn outline(
     backend: Uuid,
     (id, created): (Uuid, i64),
     lens: &[(Cid, u32)],
-) -> Result<Outline, FormatError> {
-    let message = |error: &dyn std::fmt::Display| error.to_string();
+) -> Result<Outline> {
+    let message = |error: &dyn std::fmt::Display| damaged(error.to_string());
     let rows =
         lens.iter().map(|(id, len)| vec![Ipld::Bytes(id.to_bytes()), Ipld::Integer((*len).into())]);
     let label = Block::raw(label::encode(backend, (id, created), rows)?.into());
@@ -75,53 +76,46 @@ pub(super) fn outline(
 }
 
 /// Encodes a pack. Fails like [`outline`].
-pub(super) fn seal(
-    backend: Uuid,
-    name: (Uuid, i64),
-    contents: &Contents<'_>,
-) -> Result<Sealed, FormatError> {
+pub(super) fn seal(backend: Uuid, name: (Uuid, i64), contents: &Contents<'_>) -> Result<Sealed> {
     let Outline { start, index, label } = outline(backend, name, &contents.rows)?;
     let mut out = Buffer::aligned(label.end as usize + index.len());
     out.extend(start);
     for block in contents.blocks() {
         let block = block?;
-        put_section(&mut *out, &block.cid, &block.data).map_err(|error| error.to_string())?;
+        put_section(&mut *out, &block.cid, &block.data).map_err(damaged)?;
     }
     out.extend(index);
     Ok(Sealed { bytes: out.freeze(), label })
 }
 
 /// Decodes a leading varint and returns its value and encoded length.
-fn varint(bytes: &[u8]) -> Result<(u64, usize), FormatError> {
-    let (value, rest) =
-        unsigned_varint::decode::u64(bytes).map_err(|error| format!("invalid length: {error}"))?;
+fn varint(bytes: &[u8]) -> Result<(u64, usize)> {
+    let (value, rest) = unsigned_varint::decode::u64(bytes)
+        .map_err(|error| damaged(format!("invalid length: {error}")))?;
     Ok((value, bytes.len() - rest.len()))
 }
 
 /// Parses the label from the first bytes of a pack.
-///
-/// # Errors
-/// Returns a description of the damage.
-pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
+pub(super) fn read_label(head: &[u8]) -> Result<Read> {
     let data_offset = V2_DATA_OFFSET as usize;
     // The minimum is the pragma, the `CARv2` header and the length prefix of the `CARv1` header.
     if head.len() < data_offset + 10 {
-        return Err("it is too short to be a pack".into());
+        return Err(damaged("it is too short to be a pack"));
     }
     let mut expected = Vec::new();
     let field = |at: usize| head[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
     let data_size = field(data_offset - 16);
     if data_size.checked_add(V2_DATA_OFFSET).is_none() {
-        return Err("its data size overflows".into());
+        return Err(damaged("its data size overflows"));
     }
-    put_v2_header(&mut expected, data_size).map_err(|error| error.to_string())?;
+    put_v2_header(&mut expected, data_size).map_err(damaged)?;
     if head[..data_offset] != expected[..] {
-        return Err("it has no pack header".into());
+        return Err(damaged("it has no pack header"));
     }
     let (map_len, prefix) = varint(&head[data_offset..])?;
     let header_len = map_len.saturating_add(prefix as u64);
     if header_len > 1024 {
-        return Err("its header is too long for a single root".into());
+        return Err(damaged("its header is too long for a single root"));
     }
     let section = data_offset as u64 + header_len;
     let Some(rest) = head.get(section as usize..).filter(|rest| rest.len() >= 64) else {
@@ -129,15 +123,15 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     };
     let (len, prefix) = varint(rest)?;
     let id = Cid::read_bytes(&rest[prefix..])
-        .map_err(|error| format!("its label has an invalid CID: {error}"))?;
+        .map_err(|error| damaged(format!("its label has an invalid CID: {error}")))?;
     let label_len = len
         .checked_sub(id.encoded_len() as u64)
         .filter(|len| *len <= Block::MAX_LEN as u64)
-        .ok_or("its label exceeds the maximum block size")?;
-    let wanted = encode_header(&[id]).map_err(|error| error.to_string())?;
+        .ok_or_else(|| damaged("its label exceeds the maximum block size"))?;
+    let wanted = encode_header(&[id]).map_err(damaged)?;
     let header = &head[data_offset..section as usize];
     if header != wanted {
-        return Err("its first block is not its root".into());
+        return Err(damaged("its first block is not its root"));
     }
     let start = section + u64::from(varint_len(len) as u32) + id.encoded_len() as u64;
     let end = start + label_len;
@@ -145,13 +139,13 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
         return Ok(Read::More(end));
     };
     if cid::verify(&id, data) != cid::Verdict::Match {
-        return Err("its label does not match its hash".into());
+        return Err(damaged("its label does not match its hash"));
     }
     let (backend, created, blocks) = label::parse(data, 2)?;
     let blocks: Vec<(Cid, u32)> = blocks.into_iter().map(|(id, len, _)| (id, len)).collect();
     let (rows, whole) = rows_of(&blocks, header_len, &id, label_len);
     if whole != V2_DATA_OFFSET + data_size {
-        return Err("its length does not match its label".into());
+        return Err(damaged("its length does not match its label"));
     }
     Ok(Read::Whole(Label { backend, created, rows, end: whole }))
 }
@@ -204,7 +198,7 @@ mod tests {
 
     const NOW: i64 = 1_794_000_000;
 
-    fn seal(backend: Uuid, blocks: &[Block]) -> Result<Sealed, FormatError> {
+    fn seal(backend: Uuid, blocks: &[Block]) -> Result<Sealed> {
         super::seal(backend, (Uuid::new_v4(), NOW), &Contents::of(blocks))
     }
 

@@ -14,6 +14,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
 use crate::types::Block;
+use crate::types::error::failed;
 
 /// A queued put and the channel for its result.
 pub(super) struct Waiting {
@@ -175,7 +176,7 @@ impl PackBackend {
             let read = |index: usize| match leaves.rows().get(index) {
                 Some(row) => leaves.read(*row).map_err(|error| {
                     failure.set(Some(error));
-                    "a leaf cannot be read".to_owned()
+                    failed("a leaf cannot be read")
                 }),
                 None => (trailer.read)(index - leaves.rows().len()),
             };

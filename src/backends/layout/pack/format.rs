@@ -6,10 +6,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::label::{Contents, FormatError, Label, Read, Row, Sealed};
+use super::label::{Contents, Label, Read, Row, Sealed};
 use super::parquet_page;
 use super::parquet_page::Page;
 use super::{car, parquet};
+use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, Timestamp, cid};
 
 /// The file format of a pack.
@@ -49,7 +50,7 @@ impl PackFormat {
         backend: Uuid,
         name: (Uuid, i64),
         contents: &Contents<'_>,
-    ) -> Result<Sealed, FormatError> {
+    ) -> Result<Sealed> {
         match self {
             Self::Car => car::seal(backend, name, contents),
             Self::Parquet => {
@@ -67,7 +68,7 @@ impl PackFormat {
         backend: Uuid,
         now: Timestamp,
         contents: &Contents<'_>,
-    ) -> Result<Sealed, FormatError> {
+    ) -> Result<Sealed> {
         self.seal_as(backend, (Uuid::new_v4(), now.seconds), contents)
     }
 
@@ -89,10 +90,7 @@ impl PackFormat {
     }
 
     /// Parses the label of a pack of `len` bytes from the range given by [`Self::part`].
-    ///
-    /// # Errors
-    /// Returns a description of the damage.
-    pub(super) fn read_label(self, part: &[u8], len: u64) -> Result<Read, FormatError> {
+    pub(super) fn read_label(self, part: &[u8], len: u64) -> Result<Read> {
         match self {
             Self::Car => car::read_label(part),
             Self::Parquet => parquet::read_label(part, len),
@@ -147,21 +145,21 @@ impl PackFormat {
         read: Bytes,
         (id, len): (&Cid, u32),
         part: &Range<u64>,
-    ) -> Result<Bytes, FormatError> {
+    ) -> Result<Bytes> {
         let wanted = part.start as usize..part.end as usize;
         if self == Self::Car {
             return if read.len() == wanted.len() {
                 Ok(read)
             } else {
-                Err("it is truncated".into())
+                Err(damaged("it is truncated"))
             };
         }
         let block = Page::read(&read)?.value(len as usize)?;
         if block.len() != len as usize {
-            return Err(format!("block {id} has {} bytes there, not {len}", block.len()));
+            return Err(damaged(format!("block {id} has {} bytes there, not {len}", block.len())));
         }
         if wanted.len() < block.len() && cid::verify(id, &block) != cid::Verdict::Match {
-            return Err(format!("block {id} does not match its hash"));
+            return Err(damaged(format!("block {id} does not match its hash")));
         }
         Ok(block.slice(wanted))
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::name::{is_index, now};
 use crate::types::cid;
+use crate::types::error::{Result, damaged};
 
 /// Seconds for which retired packs are kept, for readers with a stale index.
 pub(super) const READER_GRACE_S: i64 = 3600;
@@ -89,11 +90,11 @@ impl Head {
     ///
     /// # Errors
     /// Fails if a reader would refuse the result.
-    pub fn encode(&self) -> Result<Vec<u8>, String> {
-        let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        let text = serde_json::to_string(self).map_err(damaged)?;
         let bytes = format!("{text}\n{}\n", digest_of(&text)).into_bytes();
         if bytes.len() > HEAD_MAX {
-            Err("the pack head would be too long".into())
+            Err(damaged("the pack head would be too long"))
         } else {
             Ok(bytes)
         }
@@ -109,32 +110,31 @@ impl Head {
     ///
     /// # Errors
     /// Fails if the head is damaged or has an unknown format version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
-        let (text, digest) = text.split_once('\n').ok_or("it is truncated")?;
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        let text = std::str::from_utf8(bytes).map_err(damaged)?;
+        let (text, digest) = text.split_once('\n').ok_or_else(|| damaged("it is truncated"))?;
         if digest.trim_end() != digest_of(text) {
-            return Err("it does not match its hash".into());
+            return Err(damaged("it does not match its hash"));
         }
         // Check the version first, because a newer head may have different fields.
-        let value: serde_json::Value =
-            serde_json::from_str(text).map_err(|error| error.to_string())?;
+        let value: serde_json::Value = serde_json::from_str(text).map_err(damaged)?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
         if value.get("encrypted").is_some() {
-            return Err(ENCRYPTED.into());
+            return Err(damaged(ENCRYPTED));
         }
         if format != u64::from(FORMAT) {
-            return Err(format!(
+            return Err(damaged(format!(
                 "it has format {format}, but this version supports {FORMAT}: use a newer cairn"
-            ));
+            )));
         }
-        let mut head: Self = serde_json::from_value(value).map_err(|error| error.to_string())?;
+        let mut head: Self = serde_json::from_value(value).map_err(damaged)?;
         head.index.retain(|object| is_index(&object.name));
         Ok(head)
     }
 }
 
 /// Returns an encoded head under which every stored block is live.
-pub(crate) fn empty_head() -> Result<Vec<u8>, String> {
+pub(crate) fn empty_head() -> Result<Vec<u8>> {
     Head::new().encode()
 }
 
@@ -169,34 +169,26 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
 }
 
 /// Parses the dead list `name` and merges it into `dead`. Positions must be below `max`.
-///
-/// # Errors
-/// Returns a description of the damage and leaves `dead` unchanged.
-pub(super) fn decode_dead(
-    name: &str,
-    text: &[u8],
-    max: u32,
-    dead: &mut Positions,
-) -> Result<(), String> {
-    let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
+pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Positions) -> Result<()> {
+    let text = std::str::from_utf8(text).map_err(damaged)?;
     if dead_name(text) != name {
-        return Err("it does not match the hash in its name".into());
+        return Err(damaged("it does not match the hash in its name"));
     }
     let mut lines = text.lines();
     if lines.next() != Some(TITLE) {
-        return Err("it is not a dead list in a supported format".into());
+        return Err(damaged("it is not a dead list in a supported format"));
     }
     let mut read = Positions::new();
     let mut ended = false;
     for line in lines {
         if ended {
-            return Err("it has trailing data".into());
+            return Err(damaged("it has trailing data"));
         }
         if line == END {
             ended = true;
             continue;
         }
-        let wrong = || format!("invalid line `{}`", line.escape_debug());
+        let wrong = || damaged(format!("invalid line `{}`", line.escape_debug()));
         let (pack, ranges) = line.split_once(' ').ok_or_else(wrong)?;
         let positions = read.entry(pack.to_owned()).or_default();
         for range in ranges.split(',') {
@@ -209,7 +201,7 @@ pub(super) fn decode_dead(
         }
     }
     if !ended {
-        return Err("it is truncated".into());
+        return Err(damaged("it is truncated"));
     }
     for (pack, positions) in read {
         dead.entry(pack).or_default().extend(positions);
@@ -242,7 +234,7 @@ mod tests {
         let mut read = positions(&[("b.car", &[7])]);
         decode_dead(&dead_name(&text), text.as_bytes(), 100, &mut read).unwrap();
         let other = decode_dead("dead-x.txt", text.as_bytes(), 100, &mut read).unwrap_err();
-        assert!(other.contains("hash"), "{other}");
+        assert!(other.to_string().contains("hash"), "{other}");
         assert_eq!(read, positions(&[("a.car", &[3, 17, 18, 19, 20, 22]), ("b.car", &[0, 7])]));
         for (bad, hint) in [
             ("", "not a dead list"),
@@ -256,7 +248,7 @@ mod tests {
         ] {
             let mut read = Positions::new();
             let message = decode_dead(&dead_name(bad), bad.as_bytes(), 100, &mut read).unwrap_err();
-            assert!(message.contains(hint) && read.is_empty(), "{bad:?}: {message}");
+            assert!(message.to_string().contains(hint) && read.is_empty(), "{bad:?}: {message}");
         }
     }
 
@@ -272,7 +264,7 @@ mod tests {
         let line = text.lines().next().unwrap();
         assert_eq!(sealed(line), text);
         let newer = sealed(&line.replace("\"format\":1", "\"format\":2,\"colour\":1"));
-        assert!(Head::decode(newer.as_bytes()).unwrap_err().contains("newer cairn"));
+        assert!(Head::decode(newer.as_bytes()).unwrap_err().to_string().contains("newer cairn"));
         for bad in [sealed("{}"), "x".into(), line.into(), text.replace('7', "8")] {
             assert!(Head::decode(bad.as_bytes()).is_err(), "{bad}");
         }

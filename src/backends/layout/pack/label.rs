@@ -16,6 +16,7 @@ use bytes::Bytes;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
+use crate::types::error::{Result, damaged, failed};
 use crate::types::{Block, Cid, cid};
 
 /// Format version of the label.
@@ -24,8 +25,6 @@ const FORMAT: i128 = 1;
 pub(super) const BLOCK_MAX: usize = 128 << 10;
 /// Maximum blocks per pack, so that the label fits in one block.
 pub(super) const BLOCKS_MAX: usize = 32_768;
-/// Suffix of the error message for a pack with a newer format version.
-pub(super) const NEWER: &str = "use a newer cairn";
 
 /// A block's entry in a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +60,7 @@ pub(super) struct Contents<'c> {
     /// The CID and the length of each block.
     pub rows: Vec<(Cid, u32)>,
     /// Returns the data of a row, which must have its length.
-    pub read: Box<dyn Fn(usize) -> Result<Bytes, FormatError> + 'c>,
+    pub read: Box<dyn Fn(usize) -> Result<Bytes> + 'c>,
 }
 
 impl<'c> Contents<'c> {
@@ -70,11 +69,11 @@ impl<'c> Contents<'c> {
         Self { rows, read: Box::new(|index| Ok(blocks[index].data.clone())) }
     }
 
-    pub fn block(&self, index: usize) -> Result<Block, FormatError> {
+    pub fn block(&self, index: usize) -> Result<Block> {
         Ok(Block { cid: self.rows[index].0, data: (self.read)(index)? })
     }
 
-    pub fn blocks(&self) -> impl Iterator<Item = Result<Block, FormatError>> {
+    pub fn blocks(&self) -> impl Iterator<Item = Result<Block>> {
         (0..self.rows.len()).map(|index| self.block(index))
     }
 }
@@ -85,9 +84,6 @@ pub(super) struct Sealed {
     pub bytes: Bytes,
     pub label: Label,
 }
-
-/// Description of why data is not a valid pack.
-pub(crate) type FormatError = String;
 
 /// Result of parsing a label from part of a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,10 +101,10 @@ pub(crate) fn encode(
     backend: Uuid,
     (id, created): (Uuid, i64),
     rows: impl Iterator<Item = Vec<Ipld>>,
-) -> Result<Vec<u8>, FormatError> {
+) -> Result<Vec<u8>> {
     let rows: Vec<Ipld> = rows.map(Ipld::List).collect();
     if rows.is_empty() || rows.len() > BLOCKS_MAX {
-        return Err(format!("a pack has 1 to {BLOCKS_MAX} blocks, not {}", rows.len()));
+        return Err(damaged(format!("a pack has 1 to {BLOCKS_MAX} blocks, not {}", rows.len())));
     }
     let label = Ipld::Map(BTreeMap::from([
         ("format".to_owned(), Ipld::Integer(FORMAT)),
@@ -117,28 +113,22 @@ pub(crate) fn encode(
         ("id".to_owned(), Ipld::Bytes(id.as_bytes().to_vec())),
         ("blocks".to_owned(), Ipld::List(rows)),
     ]));
-    serde_ipld_dagcbor::to_vec(&label).map_err(|error| error.to_string())
+    serde_ipld_dagcbor::to_vec(&label).map_err(damaged)
 }
 
 /// Parses a label whose rows have `columns` fields. Returns the backend ID, the creation time and
 /// each block's `(CID, length, offset)`. The offset is 0 if the rows have none.
-///
-/// # Errors
-/// Returns a description of the problem, which ends with [`NEWER`] for a newer format version.
-pub(crate) fn parse(
-    data: &[u8],
-    columns: usize,
-) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>), FormatError> {
-    let wrong = || "its label is invalid".to_owned();
+pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>)> {
+    let wrong = || damaged("its label is invalid");
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
         return Err(wrong());
     };
     match map.get("format") {
         Some(Ipld::Integer(FORMAT)) => {}
         Some(Ipld::Integer(format)) if *format > FORMAT => {
-            return Err(format!(
-                "it has format {format}, but this version supports up to {FORMAT}: {NEWER}"
-            ));
+            return Err(failed(format!(
+                "it has format {format}, but this version supports up to {FORMAT}: use a newer cairn"
+            )));
         }
         _ => return Err(wrong()),
     }

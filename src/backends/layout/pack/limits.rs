@@ -2,6 +2,7 @@
 
 use super::format::PackFormat;
 use super::label::BLOCK_MAX;
+use crate::types::error::{Result, usage};
 use crate::types::{Block, ByteSize};
 
 /// Minimum blocks per pack on a disk. See [`Limits::small_files`].
@@ -69,8 +70,13 @@ pub(crate) const BYTES: usize = 8 << 20;
 pub(super) const SIZES: std::ops::RangeInclusive<usize> = 1 << 20..=64 << 20;
 
 /// Parses the value of [`PACK_SIZE`].
-pub(crate) fn size(value: &str) -> Result<usize, String> {
+pub(crate) fn size(value: &str) -> Result<usize> {
     let expected = || format!("{PACK_SIZE}={value}: write a size from 1MiB to 64MiB");
-    let size = value.parse::<ByteSize>().map_err(|error| format!("{} ({error})", expected()))?;
-    usize::try_from(size.0).ok().filter(|size| SIZES.contains(size)).ok_or_else(expected)
+    let size =
+        value.parse::<ByteSize>().map_err(|error| usage(format!("{} ({error})", expected())))?;
+    usize::try_from(size.0)
+        .ok()
+        .filter(|size| SIZES.contains(size))
+        .ok_or_else(expected)
+        .map_err(usage)
 }

@@ -22,8 +22,9 @@ use ::parquet::schema::types::ColumnPath;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::label::{self, BLOCKS_MAX, FormatError, Label, Read, Row, Sealed, lost};
+use super::label::{self, BLOCKS_MAX, Label, Read, Row, Sealed, lost};
 use super::parquet_page::Page;
+use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, cid};
 
 /// Size of the initial read, which usually covers the label and everything after it.
@@ -74,12 +75,8 @@ fn properties() -> Result<WriterProperties, ParquetError> {
 ///
 /// # Errors
 /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
-pub(super) fn seal(
-    backend: Uuid,
-    (id, created): (Uuid, i64),
-    blocks: &[Block],
-) -> Result<Sealed, FormatError> {
-    let message = |error: ParquetError| error.to_string();
+pub(super) fn seal(backend: Uuid, (id, created): (Uuid, i64), blocks: &[Block]) -> Result<Sealed> {
+    let message = |error: ParquetError| damaged(error.to_string());
     let schema = Arc::new(parse_message_type(SCHEMA).map_err(message)?);
     let properties = Arc::new(properties().map_err(message)?);
     let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(message)?;
@@ -90,7 +87,7 @@ pub(super) fn seal(
     let mut group = writer.next_row_group().map_err(message)?;
     for texts in [Some(&cids), Some(&codecs), None] {
         let column = group.next_column().map_err(message)?;
-        let mut column = column.ok_or("the schema lacks the expected columns")?;
+        let mut column = column.ok_or_else(|| damaged("the schema lacks the expected columns"))?;
         let typed = column.typed::<ByteArrayType>();
         if let Some(texts) = texts {
             typed.write_batch(texts, None, None).map_err(message)?;
@@ -104,7 +101,7 @@ pub(super) fn seal(
         column.close().map_err(message)?;
     }
     group.close().map_err(message)?;
-    writer.flush().map_err(|error| error.to_string())?;
+    writer.flush().map_err(damaged)?;
     let (pages, end) = pages_of(writer.inner(), blocks.len())?;
     let rows: Vec<Row> = blocks
         .iter()
@@ -119,7 +116,7 @@ pub(super) fn seal(
         ]
     });
     let label = label::encode(backend, (id, created), encoded)?;
-    writer.write_all(&label).map_err(|error| error.to_string())?;
+    writer.write_all(&label).map_err(damaged)?;
     let where_it_is = format!("{end} {} {}", label.len(), cid::of_raw(&label));
     writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), where_it_is));
     let bytes = writer.into_inner().map_err(message)?.into();
@@ -127,14 +124,14 @@ pub(super) fn seal(
 }
 
 /// Returns the offset of each block's page in a partly written file, and the end of the last page.
-fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError> {
+fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64)> {
     let mut at = MAGIC.len();
     let mut pages = Vec::with_capacity(blocks);
     // The `cid` and `codec` pages precede the block pages.
     for n in 0..blocks + 2 {
         let page = Page::read(bytes.get(at..).unwrap_or_default())?;
         if page.values != (if n < 2 { blocks } else { 1 }) {
-            return Err("its pages are not aligned with blocks".into());
+            return Err(damaged("its pages are not aligned with blocks"));
         }
         if n >= 2 {
             pages.push(at as u64);
@@ -142,52 +139,51 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError>
         at += page.len;
     }
     if at != bytes.len() {
-        return Err("it has more pages than blocks".into());
+        return Err(damaged("it has more pages than blocks"));
     }
     Ok((pages, at as u64))
 }
 
 /// Parses the label from the last bytes of a pack of `len` bytes.
-///
-/// # Errors
-/// Returns a description of the damage.
-pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
-    let start = len.checked_sub(tail.len() as u64).ok_or("it is longer than expected")?;
-    let (rest, footer) = tail.split_last_chunk::<FOOTER>().ok_or("it is too short to be a pack")?;
+pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
+    let start =
+        len.checked_sub(tail.len() as u64).ok_or_else(|| damaged("it is longer than expected"))?;
+    let (rest, footer) =
+        tail.split_last_chunk::<FOOTER>().ok_or_else(|| damaged("it is too short to be a pack"))?;
     let (metadata_len, magic) = footer.split_at(FOOTER - MAGIC.len());
     let metadata_len = metadata_len.try_into().map_or(0, u32::from_le_bytes) as usize;
     if magic != MAGIC || metadata_len > METADATA_MAX {
-        return Err("it has no pack footer".into());
+        return Err(damaged("it has no pack footer"));
     }
     let Some(metadata) = rest.len().checked_sub(metadata_len).map(|at| &rest[at..]) else {
         return Ok(Read::More((metadata_len + FOOTER) as u64));
     };
     let metadata = ParquetMetaDataReader::decode_metadata(metadata)
-        .map_err(|error| format!("its metadata does not decode: {error}"))?;
+        .map_err(|error| damaged(format!("its metadata does not decode: {error}")))?;
     let pairs = metadata.file_metadata().key_value_metadata().into_iter().flatten();
     let message = pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
-    let message = message.ok_or("it has no label location")?;
-    let wrong = || "its label location is invalid".to_owned();
+    let message = message.ok_or_else(|| damaged("it has no label location"))?;
+    let wrong = || damaged("its label location is invalid");
     let mut words = message.split(' ');
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(wrong);
     let (end, label_len) = (number()?, number()?);
     let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
     let behind = end.checked_add(label_len).filter(|at| *at < len).ok_or_else(wrong)?;
     if label_len > TEXTS_MAX as u64 {
-        return Err("its label is too long".into());
+        return Err(damaged("its label is too long"));
     }
     if end < start {
         return Ok(Read::More(len - end));
     }
     let data = tail.get((end - start) as usize..(behind - start) as usize).ok_or_else(wrong)?;
     if cid::verify(&id, data) != cid::Verdict::Match {
-        return Err("its label does not match its hash".into());
+        return Err(damaged("its label does not match its hash"));
     }
     let (backend, created, blocks) = label::parse(data, 3)?;
     let mut rows = Vec::with_capacity(blocks.len());
     for (cid, len, offset) in blocks {
         if offset >= end {
-            return Err("its label lists a block beyond the end of the data".into());
+            return Err(damaged("its label lists a block beyond the end of the data"));
         }
         rows.push(Row { cid, offset, len });
     }
@@ -263,7 +259,7 @@ mod tests {
         (blocks, sealed)
     }
 
-    fn data(bytes: &Bytes, row: &Row, part: &std::ops::Range<u64>) -> Result<Bytes, FormatError> {
+    fn data(bytes: &Bytes, row: &Row, part: &std::ops::Range<u64>) -> Result<Bytes> {
         let range = PackFormat::Parquet.range((row.offset, row.len), part);
         let end = (range.end as usize).min(bytes.len());
         let read = bytes.slice((range.start as usize).min(end)..end);

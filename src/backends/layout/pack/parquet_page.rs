@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use super::label::FormatError;
 use crate::backends::layout::page_header::PageHeader;
+use crate::types::error::{Result, damaged};
 
 /// Maximum size of a page header.
 const HEADER_MAX: u64 = 64;
@@ -36,25 +36,30 @@ impl<'b> Page<'b> {
     ///
     /// # Errors
     /// Fails if the page is unsupported or truncated.
-    pub fn read(bytes: &'b [u8]) -> Result<Self, FormatError> {
-        let header = PageHeader::parse(bytes).ok_or("a page header is malformed")?;
+    pub fn read(bytes: &'b [u8]) -> Result<Self> {
+        let header =
+            PageHeader::parse(bytes).ok_or_else(|| damaged("a page header is malformed"))?;
         if header.kind != Some(0) || header.encoding != Some(0) {
-            return Err("not a pack page".into());
+            return Err(damaged("not a pack page"));
         }
         let len = header.len + header.stored as usize;
-        let body = bytes.get(header.len..len).ok_or("a page is truncated")?;
+        let body = bytes.get(header.len..len).ok_or_else(|| damaged("a page is truncated"))?;
         Ok(Self { values: header.values as usize, plain_len: header.decoded as usize, body, len })
     }
 
     /// Decompresses the length-prefixed values, failing if they exceed `most` bytes.
-    fn plain(&self, most: usize) -> Result<Vec<u8>, FormatError> {
+    fn plain(&self, most: usize) -> Result<Vec<u8>> {
         if self.plain_len > most {
-            return Err(format!("a page has {} bytes; the limit is {most}", self.plain_len));
+            return Err(damaged(format!(
+                "a page has {} bytes; the limit is {most}",
+                self.plain_len
+            )));
         }
         let plain = zstd::bulk::decompress(self.body, self.plain_len);
-        let plain = plain.map_err(|error| format!("a page does not decompress: {error}"))?;
+        let plain =
+            plain.map_err(|error| damaged(format!("a page does not decompress: {error}")))?;
         if plain.len() != self.plain_len {
-            return Err("a page's length does not match its header".into());
+            return Err(damaged("a page's length does not match its header"));
         }
         Ok(plain)
     }
@@ -63,7 +68,7 @@ impl<'b> Page<'b> {
     ///
     /// # Errors
     /// Fails if the page cannot be decompressed or does not hold exactly one value.
-    pub fn value(&self, most: usize) -> Result<Bytes, FormatError> {
+    pub fn value(&self, most: usize) -> Result<Bytes> {
         let plain = Bytes::from(self.plain(most + PREFIX)?);
         match plain.split_first_chunk::<PREFIX>() {
             Some((len, rest))
@@ -71,7 +76,7 @@ impl<'b> Page<'b> {
             {
                 Ok(plain.slice(PREFIX..))
             }
-            _ => Err("a page does not have exactly one value".into()),
+            _ => Err(damaged("a page does not have exactly one value")),
         }
     }
 
@@ -79,17 +84,18 @@ impl<'b> Page<'b> {
     ///
     /// # Errors
     /// Fails if the page cannot be decompressed or its values are not valid strings.
-    pub fn texts(&self, most: usize) -> Result<Vec<String>, FormatError> {
+    pub fn texts(&self, most: usize) -> Result<Vec<String>> {
         let plain = self.plain(most)?;
         let (mut rest, mut texts) = (&plain[..], Vec::new());
         while let Some((len, more)) = rest.split_first_chunk::<PREFIX>() {
             let len = u32::from_le_bytes(*len) as usize;
-            let (text, more) = more.split_at_checked(len).ok_or("a string is truncated")?;
-            texts.push(std::str::from_utf8(text).map_err(|error| error.to_string())?.to_owned());
+            let (text, more) =
+                more.split_at_checked(len).ok_or_else(|| damaged("a string is truncated"))?;
+            texts.push(std::str::from_utf8(text).map_err(damaged)?.to_owned());
             rest = more;
         }
         if !rest.is_empty() || texts.len() != self.values {
-            return Err("a page's values do not match its header".into());
+            return Err(damaged("a page's values do not match its header"));
         }
         Ok(texts)
     }

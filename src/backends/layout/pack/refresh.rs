@@ -12,12 +12,13 @@ use tokio::time::Instant;
 use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, HEAD, PackBackend, encode, local};
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
-use super::label::{BLOCKS_MAX, Label, NEWER, Read};
+use super::label::{BLOCKS_MAX, Label, Read};
 use super::name::{before, is_encoded, is_pack};
 use super::store::HeadState;
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::progress;
+use crate::types::error::{ErrorCode, damaged};
 
 /// The interval between reports while many labels are read.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -66,7 +67,7 @@ impl PackBackend {
                 }
                 HeadState::Is(bytes, tag) => {
                     let head = Head::decode(&bytes);
-                    (head.map_err(|why| self.damaged(HEAD, &why))?, Some(tag))
+                    (head.map_err(|why| self.damaged(HEAD, &why.to_string()))?, Some(tag))
                 }
             };
             let is_last = attempt == ATTEMPTS_MAX;
@@ -102,13 +103,13 @@ impl PackBackend {
         for (name, list) in names.into_iter().zip(lists) {
             let decoded = match list {
                 Some(list) => decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead),
-                None if may_drop && is_last_attempt => Err("it is missing".into()),
+                None if may_drop && is_last_attempt => Err(damaged("it is missing")),
                 None => return Ok(None),
             };
             match decoded {
                 Ok(()) => head.dead.push(name),
-                Err(why) if may_drop => tracing::warn!(list = name, why, "dropping a dead list"),
-                Err(why) => return Err(self.damaged(&name, &why)),
+                Err(why) if may_drop => tracing::warn!(list = name, %why, "dropping a dead list"),
+                Err(why) => return Err(self.damaged(&name, &why.to_string())),
             }
         }
         Ok(Some(dead))
@@ -206,7 +207,7 @@ impl PackBackend {
         }
         let form = PackFormat::of(name);
         let mut wanted = form.label_read_len().min(len);
-        let mut why = "it is truncated".to_owned();
+        let mut why = damaged("it is truncated");
         for _ in 0..3 {
             let part = self.pack_store.read(name, Some(form.part(wanted, len))).await?;
             let Some(part) = part else { return Ok(None) };
@@ -228,12 +229,12 @@ impl PackBackend {
                 }
             }
         }
-        let newer = why.ends_with(NEWER);
+        let newer = why.code != ErrorCode::Damaged;
         let whole = if newer { None } else { self.pack_store.read(name, None).await? };
         let found = whole.map(|bytes| form.scan(self.id, &bytes));
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
-        tracing::warn!(pack = name, why, found, "cannot read the pack label");
+        tracing::warn!(pack = name, %why, found, "cannot read the pack label");
         Ok(label)
     }
 

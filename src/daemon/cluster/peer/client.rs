@@ -18,9 +18,9 @@ use super::messages::{
 };
 use crate::backends::http_client::{self, TransportFailure};
 use crate::daemon::cluster::directory::Member;
-use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::request::decode;
 use crate::types::Cid;
+use crate::types::error::{Error, Result, busy, usage};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Detects a vanished peer during a request that has no timeout.
@@ -37,9 +37,9 @@ pub(crate) struct PeerError {
     pub is_unsent: bool,
 }
 
-impl From<PeerError> for Failure {
+impl From<PeerError> for Error {
     fn from(error: PeerError) -> Self {
-        Self::new(ErrorCode::Busy, error.to_string())
+        busy(error)
     }
 }
 
@@ -53,10 +53,10 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub fn new(id: &str, member: &Member, authorization: &HeaderValue) -> Result<Self, String> {
+    pub fn new(id: &str, member: &Member, authorization: &HeaderValue) -> Result<Self> {
         let certificate = Certificate::from_pem(member.certificate.as_bytes());
         let client = http_client::builder(None, true)?
-            .tls_certs_only([certificate.map_err(|error| error.to_string())?])
+            .tls_certs_only([certificate.map_err(usage)?])
             .resolve(SERVER_NAME, member.address)
             .default_headers(HeaderMap::from_iter([(AUTHORIZATION, authorization.clone())]))
             .connect_timeout(CONNECT_TIMEOUT)
@@ -65,7 +65,7 @@ impl Peer {
         Ok(Self {
             id: id.to_owned(),
             member: member.clone(),
-            client: client.map_err(|error| TransportFailure::of(error).1)?,
+            client: client.map_err(|error| usage(TransportFailure::of(error).1))?,
             is_failing: AtomicBool::new(false),
             record_permits: Arc::new(Semaphore::new(MAX_RECORDS)),
         })
@@ -119,22 +119,19 @@ impl Peer {
         &self,
         request: &PeerRequest,
         timeout: Duration,
-    ) -> Result<T, Failure> {
+    ) -> Result<T> {
         self.accept(self.request(request, Some(timeout)).await?)
     }
 
-    pub fn accept<T: DeserializeOwned>(&self, reply: Reply) -> Result<T, Failure> {
+    pub fn accept<T: DeserializeOwned>(&self, reply: Reply) -> Result<T> {
         match reply {
             Reply::Ok(value) => decode(value),
             Reply::Error(failure) => Err(failure),
-            Reply::NotLeader => Err(Failure::new(
-                ErrorCode::Busy,
-                format!("node \"{}\" is not the leader", self.id),
-            )),
+            Reply::NotLeader => Err(busy(format!("node \"{}\" is not the leader", self.id))),
         }
     }
 
-    pub async fn store_record(&self, record: Bytes, timeout: Duration) -> Result<(), Failure> {
+    pub async fn store_record(&self, record: Bytes, timeout: Duration) -> Result<()> {
         let request = self.client.post(self.url(RECORD_PATH)).body(record).timeout(timeout);
         self.accept(self.reply_to(request).await?)
     }

@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use crate::daemon::cluster::directory::Successor;
 use crate::protocol::auth::Access;
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::Expected;
+use crate::types::error::{Error, Result};
 
 /// The name in every node's certificate. A client trusts only the one certificate that it expects.
 pub(crate) const SERVER_NAME: &str = "cairn-peer";
@@ -70,13 +70,13 @@ pub(crate) enum PeerRequest {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
     Ok(Value),
-    Error(Failure),
+    Error(Error),
     /// Nothing was done, so the request may be sent to another node.
     NotLeader,
 }
 
-impl From<Result<Value, Failure>> for Reply {
-    fn from(result: Result<Value, Failure>) -> Self {
+impl From<Result<Value>> for Reply {
+    fn from(result: Result<Value>) -> Self {
         result.map_or_else(Self::Error, Self::Ok)
     }
 }

@@ -24,9 +24,9 @@ use crate::daemon::cluster::elector::Elector;
 use crate::daemon::placement::{Placement, placement};
 use crate::metadata::EventKind;
 use crate::node::auth::credentials::bearer_token;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::Written;
 use crate::protocol::request::{Message, encode};
+use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::volume::record_event;
 
 /// How long the leader holds a request for changes while there are none.
@@ -65,8 +65,8 @@ async fn authenticate(State(server): State<Server>, request: Request, next: Next
 impl Server {
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Elector) -> Result<T, Failure> + Send + 'static,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&Elector) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let elector = Arc::clone(&self.elector);
         tokio::task::spawn_blocking(move || work(&elector)).await.map_err(failed)?
     }
@@ -84,9 +84,10 @@ impl Server {
             .then(|| Position { epoch, published: vfs.journal().published() })
     }
 
-    async fn receive_upload(&self, headers: &HeaderMap, body: Body) -> Result<Value, Failure> {
+    async fn receive_upload(&self, headers: &HeaderMap, body: Body) -> Result<Value> {
         let header = headers.get(TARGET_HEADER).and_then(|value| value.to_str().ok());
-        let target = Base::Base64Url.decode(header.unwrap_or_default()).map_err(usage)?;
+        let target = Base::Base64Url.decode(header.unwrap_or_default());
+        let target = target.map_err(|error| usage(error.to_string()))?;
         let target: UploadTarget = serde_json::from_slice(&target).map_err(usage)?;
         let mut upload = self.blocking(move |elector| elector.state.upload_here(&target)).await?;
         let mut chunks = body.into_data_stream();
@@ -95,8 +96,8 @@ impl Server {
             let next = next.map_err(failed).and_then(|next| next.transpose().map_err(failed));
             // Even a failed upload is dropped on a blocking thread, because that removes a file.
             let step = self.blocking(move |_| match next? {
-                Some(chunk) => upload.write(&chunk).map(|()| Err(upload)),
-                None => upload.finish().map(Ok),
+                Some(chunk) => Ok(upload.write(&chunk).map(|()| Err(upload))?),
+                None => Ok(Ok(upload.finish()?)),
             });
             match step.await? {
                 Ok(Written { info, tag, is_new }) => {
@@ -109,13 +110,13 @@ impl Server {
 }
 
 /// Runs a request that changes the volume.
-fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value, Failure> {
+fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
     let state = &elector.state;
     match request {
         PeerRequest::Call(request) => {
             let message = Message::from_wire(request)?;
             if !matches!(placement(&message), Placement::Leader | Placement::LeaderIfAny) {
-                return Err(Failure::new(ErrorCode::Denied, "this operation cannot be forwarded"));
+                return Err(Error::new(ErrorCode::Denied, "this operation cannot be forwarded"));
             }
             state.call_here(&message, 0, &mut |_| {})
         }
@@ -186,6 +187,6 @@ async fn block(State(server): State<Server>, Path(id): Path<String>) -> Response
     match server.blocking(read).await {
         Ok(Some(data)) => data.into_response(),
         Ok(None) => StatusCode::NOT_FOUND.into_response(),
-        Err(failure) => (StatusCode::INTERNAL_SERVER_ERROR, failure.message).into_response(),
+        Err(failure) => (StatusCode::INTERNAL_SERVER_ERROR, failure.to_string()).into_response(),
     }
 }

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{EventKind, EventQuery, Severity};
-use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::request::{Request, StreamRequest, request};
 use crate::replication::{AlarmKind, MASS_CHANGE};
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::word::closest;
 use crate::types::printable;
 
@@ -24,7 +24,7 @@ impl Request for ListEvents {
     const NAME: &'static str = "events";
     type Response = EventsResponse;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         let all: Vec<&str> =
             EventKind::ALL.iter().map(|kind| kind.as_str()).chain([MASS_CHANGE]).collect();
         let Some(kind) = self.query.kinds.iter().find(|kind| !all.contains(&kind.as_str())) else {
@@ -70,7 +70,7 @@ pub(crate) enum EventsResponse {
 
 impl EventsResponse {
     /// Returns the page. Fails for the response to a stream.
-    pub fn into_page(self) -> Result<EventsPage, Failure> {
+    pub fn into_page(self) -> Result<EventsPage> {
         match self {
             Self::Page(page) => Ok(page),
             Self::Ended { .. } | Self::Disconnected => {

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::Metric;
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::{Request, request};
+use crate::types::error::{Result, usage};
 
 /// Returns the volume's metrics over time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ impl Request for GetHistory {
     const NAME: &'static str = "history";
     type Response = History;
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<()> {
         let Some(name) = self.metrics.iter().find(|name| Metric::from_name(name).is_none()) else {
             return Ok(());
         };

@@ -11,10 +11,10 @@ use parking_lot::RwLock;
 
 use crate::config::{RestorePointsConfig, Upkeep};
 use crate::metadata::{MetadataError, Namespace, PointKind};
-use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Events, Registry};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::store::LocalStore;
+use crate::types::error::{Result, failed};
 use crate::types::{Cid, Timestamp, grouped, shell_word};
 use crate::vfs::{BurstSign, MassChange, Vfs};
 use crate::volume::handle::Volume;
@@ -139,7 +139,7 @@ impl RestorePointKeeper {
         Duration::from_nanos(self.clock.now().as_nanos().abs_diff(last.as_nanos())) >= interval
     }
 
-    fn create_at_mount(&self, vfs: &Vfs) -> Result<(), Failure> {
+    fn create_at_mount(&self, vfs: &Vfs) -> Result<()> {
         let Some(interval) = self.config.interval() else { return Ok(()) };
         let has_files = self.config.quiet().is_some() && self.namespace.stats().files > 0;
         if (has_files || self.is_overdue(interval))
@@ -150,7 +150,7 @@ impl RestorePointKeeper {
         Ok(())
     }
 
-    fn create_if_due(&self, vfs: &Vfs, unsaved: &mut Unsaved) -> Result<(), Failure> {
+    fn create_if_due(&self, vfs: &Vfs, unsaved: &mut Unsaved) -> Result<()> {
         unsaved.poll(vfs);
         let Some((interval, since)) = self.config.interval().zip(unsaved.since) else {
             return Ok(());
@@ -188,7 +188,7 @@ impl RestorePointKeeper {
         vfs: &Vfs,
         MassChange { point, lost_files }: MassChange,
         mountpoint: Option<&Path>,
-    ) -> Result<(), Failure> {
+    ) -> Result<()> {
         // It may have been begun since this round finished one, or been removed.
         vfs.restore_points.finish().map_err(failed)?;
         if self.namespace.points.list().get(point).is_none() {
@@ -209,7 +209,7 @@ impl RestorePointKeeper {
         self.namespace.engine().persist().map_err(failed)
     }
 
-    pub fn remove_expired(&self) -> Result<(), Failure> {
+    pub fn remove_expired(&self) -> Result<()> {
         let keep_s = self.upkeep.read().replication.collect_grace_s;
         let points = self.namespace.points.list();
         let is_on = self.config.interval().is_some();
@@ -218,7 +218,7 @@ impl RestorePointKeeper {
     }
 
     /// Removes every automatic point that the user does not hold, and returns their number.
-    pub fn remove_all(&self) -> Result<u64, Failure> {
+    pub fn remove_all(&self) -> Result<u64> {
         let points = self.namespace.points.list();
         let automatic = points.all.iter().filter(|point| !point.is_pinned());
         let numbers: Vec<u64> = automatic.map(|point| point.number).collect();
@@ -226,7 +226,7 @@ impl RestorePointKeeper {
     }
 
     /// Deletes the versions and deltas of removed points, and updates the references of held ones.
-    pub fn sweep(&self) -> Result<(), Failure> {
+    pub fn sweep(&self) -> Result<()> {
         let is_cancelled = || self.shutdown.is_triggered();
         self.namespace.points.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
         let is_local = |block: &Cid| {

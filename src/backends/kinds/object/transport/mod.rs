@@ -29,6 +29,7 @@ use crate::backends::notice::{Notices, Topic};
 use crate::backends::pacing::{Priority, admit_download, admit_request};
 use crate::runtime::progress::{self, Transfer};
 use crate::runtime::{TransferWindow, buffers};
+use crate::types::error::Result;
 
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
@@ -63,7 +64,7 @@ impl Transport {
     ///
     /// # Errors
     /// Returns a message if the certificates cannot be loaded.
-    pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self, String> {
+    pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self> {
         let queues = SendQueues::default();
         let client = client::client(ca, is_loopback, &queues)?;
         let builder = queues.attach(client::builder(ca, is_loopback)?).pool_max_idle_per_host(0);

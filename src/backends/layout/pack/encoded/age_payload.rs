@@ -15,8 +15,8 @@ use age_core::format::{FileKey, Stanza};
 use bytes::Bytes;
 use ring::{aead, hkdf};
 
-use crate::backends::layout::pack::label::FormatError;
 use crate::runtime::buffers::Buffer;
+use crate::types::error::{Result, damaged};
 
 pub(crate) type Recipient = Arc<dyn age::Recipient + Send + Sync>;
 pub(crate) type Identity = Arc<dyn age::Identity + Send + Sync>;
@@ -98,9 +98,11 @@ impl ChunkCipher {
     }
 
     /// Decrypts a stored chunk in place, and returns the length of its plaintext.
-    pub fn open(&self, number: u64, is_last: bool, chunk: &mut [u8]) -> Result<usize, FormatError> {
+    pub fn open(&self, number: u64, is_last: bool, chunk: &mut [u8]) -> Result<usize> {
         let opened = self.0.open_in_place(Self::nonce(number, is_last), aead::Aad::empty(), chunk);
-        opened.map(|plain| plain.len()).map_err(|_| format!("chunk {number} fails authentication"))
+        opened
+            .map(|plain| plain.len())
+            .map_err(|_| damaged(format!("chunk {number} fails authentication")))
     }
 }
 
@@ -169,9 +171,9 @@ pub(crate) struct Payload {
 
 impl Payload {
     /// Opens a file of `len` bytes from its `prefix`.
-    pub fn open(prefix: &[u8], len: u64, identities: &[Identity]) -> Result<Self, FormatError> {
+    pub fn open(prefix: &[u8], len: u64, identities: &[Identity]) -> Result<Self> {
         let (cipher, start) = ChunkCipher::of_header(prefix, identities)
-            .map_err(|error| format!("its header cannot be decrypted: {error}"))?;
+            .map_err(|error| damaged(format!("its header cannot be decrypted: {error}")))?;
         Ok(Self { cipher, stored: start..len })
     }
 
@@ -198,7 +200,7 @@ impl Payload {
 
     /// Authenticates and decrypts the chunks at [`Self::stored_range`]. Returns `range`, cut at the
     /// end of the payload.
-    pub fn decrypt(&self, range: &Range<u64>, chunks: &[u8]) -> Result<Bytes, FormatError> {
+    pub fn decrypt(&self, range: &Range<u64>, chunks: &[u8]) -> Result<Bytes> {
         let mut out = Buffer::with_capacity(chunks.len());
         for (number, chunk) in (range.start / CHUNK..).zip(chunks.chunks(STORED_CHUNK as usize)) {
             let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;

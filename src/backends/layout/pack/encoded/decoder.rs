@@ -15,10 +15,11 @@ use super::encoding::Encoding;
 use super::frames::{self, Frame};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::car;
-use crate::backends::layout::pack::label::{FormatError, Label, Read, lost};
+use crate::backends::layout::pack::label::{Label, Read, lost};
 use crate::backends::layout::pack::name::key_of;
 use crate::backends::layout::pack::store::PackStore;
 use crate::runtime::buffers;
+use crate::types::error::{Error, ErrorCode, Result};
 
 /// Frame tables in the cache, of a few kilobytes each.
 const CACHED_TABLES: usize = 512;
@@ -33,7 +34,7 @@ struct OpenPack {
 }
 
 impl OpenPack {
-    fn new(prefix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self, FormatError> {
+    fn new(prefix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self> {
         let payload = keys.map(|keys| Payload::open(prefix, len, keys)).transpose()?;
         let frames = match &payload {
             Some(payload) => {
@@ -68,15 +69,16 @@ impl OpenPack {
     }
 
     /// Decodes frames from the bytes at [`Self::stored_range`].
-    fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes, FormatError> {
+    fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes> {
         let (content, stream) = self.spans(numbers);
         let decrypted = self.payload.as_ref().map(|payload| payload.decrypt(&stream, stored));
         let decrypted = decrypted.transpose()?;
         let mut frames = decrypted.as_deref().unwrap_or(stored);
         buffers::filled(len_of(&content), |out| {
             for frame in &self.frames[numbers.clone()] {
-                let (one, rest) =
-                    frames.split_at_checked(len_of(&frame.stream)).ok_or("it is truncated")?;
+                let (one, rest) = frames
+                    .split_at_checked(len_of(&frame.stream))
+                    .ok_or_else(|| Error::from_source(ErrorCode::Damaged, "it is truncated"))?;
                 let at = (frame.content.start - content.start) as usize;
                 Frame::decode(one, &mut out[at..at + len_of(&frame.content)])?;
                 frames = rest;
@@ -151,12 +153,12 @@ impl EncodedPack<'_> {
     /// Runs CPU-bound work on the blocking pool.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, FormatError> + Send + 'static,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T, BackendError> {
         let result = tokio::task::spawn_blocking(work).await.map_err(|error| {
             BackendError::new(ErrorKind::Other, format!("cannot decode {}: {error}", self.name))
         })?;
-        result.map_err(|why| self.corrupt(&why))
+        result.map_err(|why| self.corrupt(&why.to_string()))
     }
 
     async fn fetch(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {

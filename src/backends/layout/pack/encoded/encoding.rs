@@ -10,10 +10,11 @@ use super::frames;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::layout::pack::car;
-use crate::backends::layout::pack::label::{Contents, FormatError, Sealed};
+use crate::backends::layout::pack::label::{Contents, Sealed};
 use crate::backends::layout::pack::name::{encoded_name, key_of};
 use crate::runtime::buffers::Buffer;
 use crate::types::Timestamp;
+use crate::types::error::{Result, damaged};
 
 /// An encrypted pack's length is a multiple of at least this, apart from the age framing.
 const PADDING_STEP: usize = 4 << 10;
@@ -58,7 +59,7 @@ impl Encoding {
         backend: Uuid,
         at: Timestamp,
         contents: &Contents<'_>,
-    ) -> Result<(String, Sealed), FormatError> {
+    ) -> Result<(String, Sealed)> {
         let outline = car::outline(backend, (Uuid::new_v4(), at.seconds), &contents.rows)?;
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
@@ -75,7 +76,7 @@ impl Encoding {
             }
             None => encode(&mut bytes),
         };
-        written.map_err(|error| error.to_string())?;
+        written.map_err(damaged)?;
         let name = encoded_name(at, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
         Ok((name, Sealed { bytes: bytes.freeze(), label: outline.label }))
     }

@@ -9,10 +9,11 @@ use bytes::Buf;
 use zstd::bulk::Compressor;
 
 use crate::backends::layout::pack::car::Outline;
-use crate::backends::layout::pack::label::{BLOCKS_MAX, Contents, FormatError};
+use crate::backends::layout::pack::label::{BLOCKS_MAX, Contents};
 use crate::content::car::{put_section, section_len};
 use crate::runtime::buffers::Buffer;
 use crate::types::Cid;
+use crate::types::error::{Result, damaged};
 
 const FRAME_MAGIC: u32 = 0xFD2F_B528;
 const TABLE_MAGIC: u32 = 0x184D_2A5C;
@@ -43,11 +44,11 @@ pub(super) struct Frame {
 
 impl Frame {
     /// Decompresses the frame into `out`, which has the length of its content.
-    pub fn decode(stored: &[u8], out: &mut [u8]) -> Result<(), FormatError> {
+    pub fn decode(stored: &[u8], out: &mut [u8]) -> Result<()> {
         match zstd::bulk::decompress_to_buffer(stored, out) {
             Ok(len) if len == out.len() => Ok(()),
-            Ok(_) => Err("a frame is too short".into()),
-            Err(error) => Err(format!("a frame cannot be decompressed: {error}")),
+            Ok(_) => Err(damaged("a frame is too short")),
+            Err(error) => Err(damaged(format!("a frame cannot be decompressed: {error}"))),
         }
     }
 }
@@ -171,8 +172,8 @@ pub(super) fn encode(
 }
 
 /// Parses the frame table at the start of a zstd stream. The result is not empty.
-pub(super) fn parse_table(mut start: &[u8]) -> Result<Vec<Frame>, FormatError> {
-    let invalid = || "its frame table is invalid".to_owned();
+pub(super) fn parse_table(mut start: &[u8]) -> Result<Vec<Frame>> {
+    let invalid = || damaged("its frame table is invalid");
     if start.try_get_u32_le().ok() != Some(TABLE_MAGIC) {
         return Err(invalid());
     }

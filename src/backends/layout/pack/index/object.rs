@@ -9,9 +9,10 @@
 //! Numbers are little-endian. An object is one block, whose CID the head records.
 
 use super::runs::Key;
-use crate::backends::layout::pack::label::{BLOCKS_MAX, FormatError};
+use crate::backends::layout::pack::label::BLOCKS_MAX;
 use crate::backends::layout::pack::name::is_pack;
 use crate::types::Block;
+use crate::types::error::{Result, damaged};
 
 const TITLE: &[u8] = b"cairn index 1\n";
 const ROW_BYTES: usize = Key::LEN + 8;
@@ -71,25 +72,28 @@ pub(super) fn encode(packs: &[PackRows]) -> Block {
     Block::raw(out.into())
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FormatError> {
-    let (first, later) = rest.split_first_chunk().ok_or("it is truncated")?;
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
+    let (first, later) = rest.split_first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     *rest = later;
     Ok(*first)
 }
 
-pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>, FormatError> {
-    let mut rest = data.strip_prefix(TITLE).ok_or("it is not an index in a supported format")?;
+pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
+    let mut rest = data
+        .strip_prefix(TITLE)
+        .ok_or_else(|| damaged("it is not an index in a supported format"))?;
     let mut packs = Vec::new();
     while !rest.is_empty() {
         let [name_len] = take(&mut rest)?;
         let name;
-        (name, rest) = rest.split_at_checked(name_len.into()).ok_or("it is truncated")?;
+        (name, rest) =
+            rest.split_at_checked(name_len.into()).ok_or_else(|| damaged("it is truncated"))?;
         let name = std::str::from_utf8(name).ok().filter(|name| is_pack(name));
-        let name = name.ok_or("a pack's name is invalid")?.to_owned();
+        let name = name.ok_or_else(|| damaged("a pack's name is invalid"))?.to_owned();
         let bytes = u64::from_le_bytes(take(&mut rest)?);
         let count = u32::from_le_bytes(take(&mut rest)?) as usize;
         if count > BLOCKS_MAX {
-            return Err("a pack has too many blocks".into());
+            return Err(damaged("a pack has too many blocks"));
         }
         let mut rows = Vec::with_capacity(count);
         for _ in 0..count {
@@ -97,7 +101,7 @@ pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>, FormatError> {
             let offset = u32::from_le_bytes(take(&mut rest)?);
             let len = u32::from_le_bytes(take(&mut rest)?);
             if len as usize > Block::MAX_LEN {
-                return Err("a block is too long".into());
+                return Err(damaged("a block is too long"));
             }
             rows.push(KeyedRow { key, offset, len });
         }

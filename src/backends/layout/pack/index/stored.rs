@@ -82,7 +82,7 @@ impl PackBackend {
                 .and_then(|row| PackFormat::Car.block(&bytes, 0, row))
                 .filter(|block| block.cid.to_string() == stored.cid)
                 .ok_or_else(|| "it does not match its CID".to_owned())
-                .and_then(|block| object::decode(&block.data)),
+                .and_then(|block| Ok(object::decode(&block.data)?)),
             Ok(None) => Err("it is missing or damaged".to_owned()),
             Err(error) => match error.kind {
                 ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled => {

@@ -1,0 +1,174 @@
+//! The error of parsers, operations and commands: a kind, a message, a hint and a source.
+//!
+//! The kind alone determines the exit code and the HTTP status. A layer whose callers handle its
+//! errors one by one has an enum of its own, which becomes the source.
+
+mod released;
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::released::Failure;
+use super::macros::named_enum;
+
+/// Precedes the hint in an error's text.
+const HINT: &str = "\nhint: ";
+
+type Source = dyn std::error::Error + Send + Sync;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The category of a failure, which determines the CLI's exit code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorCode {
+    /// Any other failure (exit code 1).
+    Failed,
+    /// Invalid arguments or request (exit code 2).
+    Usage,
+    /// No such path, backend or volume (exit code 3).
+    NotFound,
+    /// Fewer replicas than required (exit code 4).
+    Degraded,
+    /// The resource is in use (exit code 5).
+    Busy,
+    /// Unrepaired damage (exit code 6).
+    Damaged,
+    /// The target does not match the caller's precondition (exit code 5).
+    Changed,
+    /// The caller's user lacks permission (exit code 1).
+    Denied,
+}
+
+named_enum! {
+    /// A filesystem condition that the request caused. It refines [`ErrorCode::Failed`], which is
+    /// its released exit code, so that the HTTP API can report a client error.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub(crate) enum PathError {
+        NotADirectory = "not a directory",
+        IsADirectory = "is a directory",
+        NameTooLong = "the name is too long",
+        ReadOnly = "snapshots and read-only mounts cannot be changed",
+        QuotaExceeded = "quota exceeded",
+    }
+    const ALL: [Self; 5];
+}
+
+impl PathError {
+    /// Returns the error for this condition. `what` is the path or the operation.
+    pub fn at(self, what: &str) -> Error {
+        Error { condition: Some(self), ..failed(self.as_str()).after(what) }
+    }
+}
+
+/// What failed and why, and what the user can do about it.
+#[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
+#[serde(from = "Failure", into = "Failure")]
+pub struct Error {
+    pub(crate) code: ErrorCode,
+    pub(crate) condition: Option<PathError>,
+    message: String,
+    hint: Option<String>,
+    source: Option<Arc<Source>>,
+}
+
+impl Error {
+    /// Creates an error from its text, in which other error types put their hint on a last line.
+    pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
+        let text = text.into();
+        let (message, hint) = text
+            .split_once(HINT)
+            .map_or((&*text, None), |(one, hint)| (one, Some(hint.to_owned())));
+        Self { code, condition: None, message: message.to_owned(), hint, source: None }
+    }
+
+    /// Creates an error with the text of `source`.
+    pub(crate) fn from_source(code: ErrorCode, source: impl Into<Box<Source>>) -> Self {
+        match source.into().downcast::<Self>() {
+            Ok(error) => Self { code, ..*error },
+            Err(source) => Self::new(code, source.to_string()).caused_by(source),
+        }
+    }
+
+    pub(crate) fn caused_by(self, source: impl Into<Box<Source>>) -> Self {
+        Self { source: Some(source.into().into()), ..self }
+    }
+
+    /// Adds a next step, after any that the error has.
+    pub(crate) fn with_hint(self, hint: impl fmt::Display) -> Self {
+        let earlier = self.hint.map(|earlier| earlier + HINT).unwrap_or_default();
+        Self { hint: Some(format!("{earlier}{hint}")), ..self }
+    }
+
+    /// Puts `context` and a colon before the message.
+    pub(crate) fn after(self, context: &str) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    /// Returns the text without the hint.
+    pub(crate) fn problem(&self) -> &str {
+        &self.message
+    }
+
+    pub(crate) fn hint(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+
+    /// Returns the text for a table or an alarm, with the hint after a semicolon.
+    pub(crate) fn one_line(&self) -> String {
+        self.to_string().replace(HINT, "; ")
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        self.hint.iter().try_for_each(|hint| write!(f, "{HINT}{hint}"))
+    }
+}
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        (self.code, &self.message, &self.hint) == (other.code, &other.message, &other.hint)
+    }
+}
+
+macro_rules! constructors {
+    ($($name:ident: $code:ident),*) => {$(
+        /// Returns an error of this kind, from a text or from its source.
+        pub(crate) fn $name(source: impl Into<Box<Source>>) -> Error {
+            Error::from_source(ErrorCode::$code, source)
+        }
+    )*};
+}
+
+constructors!(failed: Failed, usage: Usage, not_found: NotFound, busy: Busy, damaged: Damaged);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn context_keeps_kind_hint_and_source() {
+        let error = busy(std::io::Error::other("locked")).with_hint("wait").after("cannot prune");
+        assert_eq!(error.to_string(), "cannot prune: locked\nhint: wait");
+        assert_eq!(
+            (error.code, error.problem(), error.hint()),
+            (ErrorCode::Busy, "cannot prune: locked", Some("wait"))
+        );
+        assert!(failed(error).source.unwrap().is::<std::io::Error>());
+    }
+
+    #[test]
+    fn wire_form_is_the_released_one_and_keeps_the_parts() {
+        let error = PathError::QuotaExceeded.at("/a").with_hint("raise it");
+        let wire = serde_json::to_value(&error).unwrap();
+        let message = "/a: quota exceeded\nhint: raise it";
+        assert_eq!(wire, serde_json::json!({ "code": "failed", "message": message }));
+        let received: Error = serde_json::from_value(wire).unwrap();
+        assert_eq!(received.condition, Some(PathError::QuotaExceeded));
+        assert_eq!(received, error);
+    }
+}
