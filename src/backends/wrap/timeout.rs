@@ -26,6 +26,10 @@ pub struct Timeout {
     progress: Arc<SharedProgress>,
 }
 
+// The released type is unwind-safe, and a panic cannot leave a time of progress inconsistent.
+impl std::panic::UnwindSafe for Timeout {}
+impl std::panic::RefUnwindSafe for Timeout {}
+
 impl Timeout {
     /// Creates the middleware. `base` is the deadline for a call that transfers no block data.
     #[must_use]
