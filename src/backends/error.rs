@@ -66,6 +66,11 @@ impl BackendError {
         self
     }
 
+    /// Returns the source, if it has the type `T`.
+    pub(crate) fn source_as<T: std::error::Error + 'static>(&self) -> Option<&T> {
+        self.source.as_ref()?.downcast_ref()
+    }
+
     /// Puts `context` and a colon before the message.
     pub(crate) fn after(self, context: &str) -> Self {
         Self { message: format!("{context}: {}", self.message), ..self }

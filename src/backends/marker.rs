@@ -76,6 +76,18 @@ impl Marker {
     }
 }
 
+/// The source of the error for an address without a marker. It has the problem and what to check.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NoMarker(String);
+
+/// Returns the error for an address without a marker. `check` says what the user should look at.
+pub(super) fn no_marker(location: &str, check: &str) -> BackendError {
+    let cause = NoMarker(format!("{location} has no {MARKER}: {check}"));
+    let message = format!("{cause}, or create a new backend there with `cairn backend add URL`");
+    BackendError::new(ErrorKind::Unavailable, message).caused_by(cause)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -75,7 +75,7 @@ pub(crate) use self::layout::pack::index::copy_indexes;
 pub(crate) use self::layout::page_header::PageHeader;
 pub(crate) use self::layout::plain_folder::PlainFolder;
 pub use self::leaves::{Leaves, Source};
-pub(crate) use self::marker::MARKER;
+pub(crate) use self::marker::{MARKER, NoMarker};
 pub(crate) use self::notice::{Notice, Topic};
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
 pub(crate) use self::open::{object_lock, with_recorded_lock};

@@ -30,6 +30,11 @@ pub(crate) struct ErrorHints {
     pub away: &'static str,
 }
 
+/// The source of an error that a response's status determined.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("HTTP {0}")]
+pub(crate) struct HttpStatus(pub StatusCode);
+
 /// Returns whether `error` reports a missing block.
 pub(crate) fn is_absent(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound
@@ -59,7 +64,7 @@ pub(crate) fn of_status(
     if matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable) {
         error.retry_after_ms = retry_after_ms;
     }
-    error
+    error.caused_by(HttpStatus(status))
 }
 
 /// Maps a request that produced no complete response.

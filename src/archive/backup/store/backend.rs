@@ -14,6 +14,7 @@ use tempfile::NamedTempFile;
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
 use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::backends::NoMarker;
 use crate::backends::{self, Backend, BackendSpec, ErrorKind, Topic, wrap};
 use crate::content::{Profile, import_file, parse_node};
 use crate::runtime::Bridge;
@@ -57,10 +58,8 @@ impl BackendStore {
         };
         let opened = opened.map_err(|error| {
             // The backend's own advice is for the backends of a volume.
-            let Some((cause, _)) = error.message.split_once(" or create a new backend") else {
-                return error.into();
-            };
-            BackupError::NotFound(format!("not a backup target: {}", cause.trim_end_matches(',')))
+            let Some(cause) = error.source_as::<NoMarker>() else { return error.into() };
+            BackupError::NotFound(format!("not a backup target: {cause}"))
         })?;
         if let Some(past) =
             opened.notices().iter().find(|one| create && one.topic == Topic::PastVersions)

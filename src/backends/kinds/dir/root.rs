@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::errno::{errno_of, explain};
 use super::sync::Syncer;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
+use crate::backends::marker::{MARKER, MARKER_MAX, Marker, no_marker};
 use crate::runtime::{Writeback, write_direct};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
@@ -110,12 +110,8 @@ impl Root {
             Some(marker) => marker,
             None if create && writable => initialise(path, &root)?,
             None => {
-                let message = format!(
-                    "{} has no {MARKER}: mount its disk if it is not mounted, or create a new \
-                     backend there with `cairn backend add URL`",
-                    path.display()
-                );
-                return Err(BackendError::new(ErrorKind::Unavailable, message));
+                let check = "mount its disk if it is not mounted";
+                return Err(no_marker(&path.to_string_lossy(), check));
             }
         };
         let folder = |name: &str| match open_dir(&root, name) {

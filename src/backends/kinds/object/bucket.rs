@@ -15,7 +15,7 @@ use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::marker::{MARKER, Marker};
+use crate::backends::marker::{MARKER, Marker, no_marker};
 use crate::backends::notice::Topic;
 use crate::types::printable;
 
@@ -30,12 +30,9 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
             "s3" => "; if locked objects were deleted, add the backend's lock= to the URL",
             _ => "",
         };
-        let message = format!(
-            "{location} has no {MARKER}: check the {}, or create a new backend there with `cairn \
-             backend add URL`{locked}",
-            store.about.container
-        );
-        return Err(BackendError::new(ErrorKind::Unavailable, message));
+        let mut error = no_marker(location, &format!("check the {}", store.about.container));
+        error.message.push_str(locked);
+        return Err(error);
     }
     reject_foreign_objects(operator, location).await?;
     let text = Marker::new().encode()?;

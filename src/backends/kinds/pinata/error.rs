@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of_status};
+use crate::backends::http::error::{
+    ErrorHints, HttpStatus, of_gateway_status, of_message, of_status,
+};
 
 /// Error hints for the Files API.
 pub(super) static API_HINTS: ErrorHints = ErrorHints {
@@ -53,7 +55,7 @@ pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
 
 /// Returns whether the gateway rejected the requested content, as opposed to the credentials (401).
 pub(super) fn is_refused(error: &BackendError) -> bool {
-    error.kind == ErrorKind::Denied && !error.message.contains("answered 401")
+    error.source_as() == Some(&HttpStatus(StatusCode::FORBIDDEN))
 }
 
 /// Extracts the error text from a response body. Returns `None` if it is not in Pinata's format.

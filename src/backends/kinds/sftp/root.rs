@@ -11,7 +11,7 @@ use super::connection::{Connection, ConnectionPool, Temporary};
 use super::error::{Failure, explain};
 use super::settings::SftpSettings;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
+use crate::backends::marker::{MARKER, MARKER_MAX, Marker, no_marker};
 use crate::types::{Timestamp, printable};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
@@ -82,13 +82,7 @@ pub(super) async fn open_or_create(
     let found = match marker(link, at, root).await? {
         Some(id) => id,
         None if create && writable => initialise(link, at, root).await?,
-        None => {
-            let message = format!(
-                "{at} has no {MARKER}: mount its disk on the server if it is not mounted, or \
-                 create a new backend there with `cairn backend add URL`"
-            );
-            return Err(BackendError::new(ErrorKind::Unavailable, message));
-        }
+        None => return Err(no_marker(at, "mount its disk on the server if it is not mounted")),
     };
     if writable {
         // A tool that copied the backend may have skipped empty directories.
