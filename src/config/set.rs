@@ -107,6 +107,17 @@ impl Config {
     }
 }
 
+impl Settings {
+    /// Checks one value, by `section.key`, beside the defaults of the others.
+    pub fn check_value(name: &str, text: &str) -> Result<()> {
+        let variable = settable(name)?.variable();
+        match Config::parse(Path::new(""), "", &|one| (one == variable).then(|| text.to_owned())) {
+            Err(ConfigError::Environment { reason, .. }) => Err(usage(reason)),
+            parsed => parsed.map(drop).map_err(usage),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,7 +26,7 @@ const ADVANCED: [&str; 10] = [
 ];
 
 /// Returns the names of the form's fields.
-pub(super) fn names() -> impl Iterator<Item = &'static str> {
+fn names() -> impl Iterator<Item = &'static str> {
     BASIC.into_iter().chain(ADVANCED)
 }
 

@@ -86,25 +86,6 @@ impl Fields {
         self.errors.push((name.to_owned(), message.into()));
     }
 
-    /// Marks the first of `names` that `message` mentions, ignoring a `section.` prefix. Returns
-    /// whether there was one.
-    pub fn reject_mentioned<'n>(
-        &mut self,
-        names: impl IntoIterator<Item = &'n str>,
-        message: &str,
-    ) -> bool {
-        let words: Vec<&str> = message.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-        let mentioned = names.into_iter().filter_map(|name| {
-            let key = name.rsplit('.').next()?;
-            Some((words.iter().position(|word| *word == key)?, name))
-        });
-        let Some((_, name)) = mentioned.min() else { return false };
-        // The field's label replaces the file and the key that precede the cause.
-        let cause = message.split_once(&format!("{name}: ")).map_or(message, |(_, cause)| cause);
-        self.reject(name, cause);
-        true
-    }
-
     /// Returns the error of a field.
     pub fn error(&self, name: &str) -> Option<&str> {
         self.errors.iter().find(|(known, _)| known == name).map(|(_, message)| message.as_str())

@@ -8,6 +8,7 @@ use maud::{Markup, html};
 use super::components::primary_button;
 use super::fields::Fields;
 use super::input::Input;
+use crate::config::Settings;
 use crate::protocol::operations::settings::{SetSettings, VolumeSettings};
 use crate::types::ByteSize;
 use crate::types::error::{Result, usage};
@@ -143,11 +144,6 @@ fn settings() -> impl Iterator<Item = &'static Setting> {
     BASIC.iter().chain(ADVANCED)
 }
 
-/// Returns the names of the form's fields.
-pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    settings().map(|(input, _)| input.name)
-}
-
 impl Kind {
     /// Formats the current value without rounding, so that it parses to the same value.
     fn text(self, settings: &VolumeSettings) -> String {
@@ -234,7 +230,8 @@ pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSe
         if text == kind.text(current) {
             continue;
         }
-        match kind.parse(text) {
+        let check = |value: String| Settings::check_value(input.name, &value).map(|()| value);
+        match kind.parse(text).and_then(check) {
             Ok(value) => values.extend([(input.name.to_owned(), value)]),
             Err(error) => fields.reject(input.name, error),
         }

@@ -215,6 +215,12 @@ impl TierRule {
 }
 
 impl Policy {
+    /// Checks the value of one option, whatever the others are.
+    pub(crate) fn check_option(key: &str, value: &str) -> Result<()> {
+        let text = format!("{key}={value}");
+        pairs(&text)?.iter().try_for_each(|Pair { key, value }| Self::default().set(key, value))
+    }
+
     /// Returns this policy with the fields that `text` sets replaced. If `text` repeats a key, its
     /// last value applies, as in mount options.
     ///

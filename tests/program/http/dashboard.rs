@@ -280,6 +280,8 @@ fn forms_match_cli_and_report_outcome() {
     assert_has(&refused.body, "value=\"2TB\"");
     let refused = admin.post("/policies", "do=settings&replication.scrub_days=soon");
     assert_marked(&refused, "replication.scrub_days", "soon");
+    let refused = admin.post("/policies", "do=settings&replication.probe_interval_s=0s");
+    assert_marked(&refused, "replication.probe_interval_s", "0s");
     assert!(!refused.body.contains("cairn.toml:"), "{}", refused.body);
     assert_has(&admin.after("/policies", &kept("1200")), "Saved the settings.");
     assert!(admin.page("/policies").contains("value=\"20m\""));
@@ -325,6 +327,7 @@ fn forms_match_cli_and_report_outcome() {
     }
     let bad = admin.post("/backends/add", "do=add&kind=s3&place=bucket&auth=secret");
     assert_marked(&bad, "auth", "secret");
+    assert_marked(&admin.post("/backends/add", "do=add&kind=azblob&place=box"), "account", "");
     assert!(admin.after("/activity", "do=pause").contains("replication queue is paused"));
     admin.after("/activity", "do=resume");
     let status: Value = volume.status();

@@ -74,8 +74,8 @@ impl KindForm {
         common_settings().chain(self.settings(true))
     }
 
-    /// Builds the backend URL. If it is invalid, marks the setting without which the error
-    /// disappears, or else one that the error names, or else the address.
+    /// Builds the backend URL. If it is invalid, marks the setting that is wrong or missing, which
+    /// is the one whose removal or example value changes the error, or else the address.
     fn url(&self, fields: &mut Fields) -> Option<String> {
         let address = match self.address(fields) {
             Ok(address) => address,
@@ -84,21 +84,23 @@ impl KindForm {
                 return None;
             }
         };
-        let error_without = |key: &str| {
+        let url = self.with_settings(&address, fields, "");
+        let Err(error) = BackendSpec::parse(&url, &[]) else { return Some(url) };
+        let reason = |key| {
             BackendSpec::parse(&self.with_settings(&address, fields, key), &[])
                 .err()
-                .map(|error| error.to_string())
+                .map(|error| error.reason)
         };
-        let Some(error) = error_without("") else {
-            return Some(self.with_settings(&address, fields, ""));
-        };
-        let keys: Vec<&str> =
-            self.settings(false).chain(self.advanced()).map(|setting| setting.key).collect();
-        if let Some(key) = keys.iter().find(|key| error_without(key).is_none()) {
-            fields.reject(key, error);
-        } else if !fields.reject_mentioned(keys.iter().copied(), &error) {
-            fields.reject("place", error);
-        }
+        let mut keys: Vec<_> =
+            self.settings(false).chain(self.advanced()).map(|one| one.key).collect();
+        keys.sort_by_key(|key| fields.some(key).is_none());
+        let is_candidate =
+            |key| fields.some(key).is_some() || self.settings(false).any(|one| one.key == key);
+        let culprit = keys.iter().find(|key| reason(**key).is_none()).or_else(|| {
+            keys.iter()
+                .find(|key| is_candidate(**key) && reason(**key).as_ref() != Some(&error.reason))
+        });
+        fields.reject(culprit.unwrap_or(&"place"), error.to_string());
         None
     }
 
@@ -129,11 +131,13 @@ impl KindForm {
         }
     }
 
-    /// Appends the submitted settings, except `omitted`, to `address`.
-    fn with_settings(&self, address: &str, fields: &Fields, omitted: &str) -> String {
+    /// Appends the submitted settings to `address`. The setting `toggled` is left out if it was
+    /// submitted, and gets its example value if not.
+    fn with_settings(&self, address: &str, fields: &Fields, toggled: &str) -> String {
         let mut query = Serializer::new(String::new());
         for setting in self.settings(false).chain(self.advanced()) {
-            if let Some(value) = fields.some(setting.key).filter(|_| setting.key != omitted) {
+            let example = (setting.key == toggled).then(|| setting.example.to_owned());
+            if let Some(value) = fields.some(setting.key).xor(example) {
                 query.append_pair(setting.key, &value);
             }
         }

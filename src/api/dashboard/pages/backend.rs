@@ -178,12 +178,10 @@ async fn configure(view: &View, backend: &Location, mut fields: Fields) -> FormR
     if fields.is_valid() {
         let job =
             view.run(Action::SetBackend, SetBackend { id: backend.id.clone(), values }).await?;
-        let Some(problem) = &job.problem else {
+        if job.problem.is_none() {
             return Ok(View::redirect(&format!("/backends/{}", backend.id), &[job]));
-        };
-        if !fields.reject_mentioned(backend_form::names(), problem) {
-            notice = outcome::notice(&job);
         }
+        notice = outcome::notice(&job);
     }
     Ok(rejected(page(view, backend, &fields, &notice).await?))
 }

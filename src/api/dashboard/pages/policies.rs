@@ -129,6 +129,13 @@ fn policy_text(fields: &mut Fields) -> String {
             (Some(count), _) => previous = Some((count, noun)),
         }
     }
+    for name in single_names() {
+        if fields.error(name).is_none()
+            && let Err(error) = Policy::check_option(name, fields.one(name))
+        {
+            fields.reject(name, error);
+        }
+    }
     let singles = single_names().map(|name| format!("{name}={}", fields.one(name)));
     let lists =
         BACKEND_LISTS.map(|Input { name, .. }| format!("{name}={}", fields.all(name).join("/")));
@@ -259,10 +266,7 @@ async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResu
         if is_accepted && !dry_run {
             return Ok(View::redirect("/policies", &[job]));
         }
-        let names = single_names().chain(advanced_names());
-        if !job.problem.as_ref().is_some_and(|problem| fields.reject_mentioned(names, problem)) {
-            notice = outcome::notice(&job);
-        }
+        notice = outcome::notice(&job);
     }
     let page =
         page(view, Submitted { policy: Some(fields), notice, ..Submitted::default() }).await?;
@@ -275,10 +279,10 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
     let mut notice = html! {};
     if fields.is_valid() {
         let job = view.run(Action::SetSettings, request).await?;
-        let Some(problem) = &job.problem else { return Ok(View::redirect("/policies", &[job])) };
-        if !fields.reject_mentioned(settings_form::names(), problem) {
-            notice = outcome::notice(&job);
+        if job.problem.is_none() {
+            return Ok(View::redirect("/policies", &[job]));
         }
+        notice = outcome::notice(&job);
     }
     Ok(rejected(
         page(view, Submitted { settings: Some(fields), notice, ..Submitted::default() }).await?,
