@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Seek};
+use std::io::Seek;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -34,7 +34,7 @@ use crate::protocol::operations::pin_requests::{
     PinRequests, RequestFilter, RequestState, WantedPin,
 };
 use crate::replication::Patience;
-use crate::runtime::{Bridge, Worker, replace_file};
+use crate::runtime::{Bridge, Worker, if_exists, replace_file};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::input::cid::parse_cid;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -104,10 +104,7 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>> {
     struct Head {
         format: u32,
     }
-    let text = match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        text => text.map_err(failed)?,
-    };
+    let Some(text) = if_exists(fs::read(path)).map_err(failed)? else { return Ok(Vec::new()) };
     let damaged = |error: serde_json::Error| {
         let text = format!(
             "{} is damaged ({error}); remove it. Pinned data remains in {FOLDER}/",

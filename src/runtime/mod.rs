@@ -42,6 +42,7 @@ pub(crate) use self::os::direct_io::write_direct;
 pub use self::os::disk_space::Room;
 pub(crate) use self::os::lease::has_writer;
 pub(crate) use self::os::medium::{Medium, is_usb_disk};
+pub(crate) use self::os::missing::if_exists;
 pub(crate) use self::os::mounts::Mount;
 pub(crate) use self::os::open_files::{FileUse, UseKind, uses_below, watchers_of};
 pub(crate) use self::os::space_reserve::SpaceReserve;

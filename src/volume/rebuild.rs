@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +25,7 @@ use crate::replication::{
     Survey, Unsent, Version, is_damage, load_checkpoint_events, load_head, newest_local_head,
     recover_events, remove_unsent,
 };
-use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
+use crate::runtime::{Clock, SystemClock, failpoint, if_exists, replace_file};
 use crate::store::{BlockIndex, copy_index, reindex};
 use crate::types::error::{Result, damaged, failed};
 use crate::types::{BackendId, Cid};
@@ -49,10 +48,7 @@ pub(crate) enum Outcome {
 type Old<'a> = (&'a Namespace, &'a LocalHistory);
 
 pub(super) fn remove_all(path: &Path) -> std::io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_exists(fs::remove_dir_all(path)).map(drop)
 }
 
 fn index_of(namespace: &Namespace) -> EngineIndex {
@@ -63,9 +59,8 @@ fn index_of(namespace: &Namespace) -> EngineIndex {
 pub(crate) fn finish(dir: &Path) -> Result<()> {
     let stage = dir.join(STAGE);
     let swap = || {
-        let keep = match fs::read_to_string(stage.join(READY)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return remove_all(&stage),
-            keep => keep?,
+        let Some(keep) = if_exists(fs::read_to_string(stage.join(READY)))? else {
+            return remove_all(&stage);
         };
         let old = if keep.is_empty() { stage.join("old") } else { dir.join(&keep) };
         fs::create_dir_all(&old)?;
@@ -90,10 +85,7 @@ pub(crate) fn finish(dir: &Path) -> Result<()> {
 }
 
 fn rename_if_present(from: &Path, to: &Path) -> std::io::Result<()> {
-    match fs::rename(from, to) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        renamed => renamed,
-    }
+    if_exists(fs::rename(from, to)).map(drop)
 }
 
 /// New metadata under construction.

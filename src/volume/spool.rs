@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use super::handle::Volume;
 use super::lookup::vfs_failure;
 use crate::metadata::{MetadataError, overriding_flags};
+use crate::runtime::if_exists;
 use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
@@ -75,9 +76,8 @@ impl Spool {
 impl Volume {
     /// Removes the leftovers of interrupted exports and imports.
     pub(crate) fn clear_spool(&self) -> Result<()> {
-        let entries = match fs::read_dir(spool_dir(&self.dir)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            entries => entries.map_err(failed)?,
+        let Some(entries) = if_exists(fs::read_dir(spool_dir(&self.dir))).map_err(failed)? else {
+            return Ok(());
         };
         for entry in entries {
             let path = entry.map_err(failed)?.path();

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use crate::archive::backup::Location;
 use crate::backends::mount_point_of;
 use crate::protocol::operations::backup::BackupRecord;
-use crate::runtime::replace_file;
+use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Result, not_found};
 use crate::types::{cid, hex, printable};
 
@@ -108,9 +108,10 @@ impl BackupLog {
     /// otherwise go to the disk below the empty mountpoint.
     pub fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
-        let known = match std::fs::read(self.folder.join(name_of(path))) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            known => known.map_err(crate::types::error::failed)?,
+        let Some(known) = if_exists(std::fs::read(self.folder.join(name_of(path))))
+            .map_err(crate::types::error::failed)?
+        else {
+            return Ok(());
         };
         let known = PathBuf::from(std::ffi::OsString::from_vec(known));
         if !mount_point_of(path).is_ok_and(|now| now != known && known.starts_with(&now)) {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::auth::Access;
 use crate::protocol::handler::{Expected, Handler, Written};
-use crate::runtime::{Room, replace_file};
+use crate::runtime::{Room, if_exists, replace_file};
 use crate::types::error::{Error, ErrorCode, Result, usage};
 
 /// Current format version of `about.json`.
@@ -90,10 +90,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Removes an upload, which a concurrent request may be removing too.
 fn remove_if_present(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_exists(fs::remove_dir_all(folder)).map(drop)
 }
 
 fn about(folder: &Path) -> io::Result<UploadInfo> {
@@ -141,10 +138,7 @@ impl UploadStore {
 
     /// Removes expired uploads and returns the number of unfinished ones.
     fn remove_expired(&self) -> io::Result<usize> {
-        let entries = match fs::read_dir(&self.dir) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
-            entries => entries?,
-        };
+        let Some(entries) = if_exists(fs::read_dir(&self.dir))? else { return Ok(0) };
         let (mut left, mut finished) = (0, Vec::new());
         for entry in entries {
             let folder = entry?.path();

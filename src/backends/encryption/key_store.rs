@@ -15,7 +15,7 @@ use super::age_keys::failure;
 use super::keyring::{Keyring, NewSlot, Slot, SlotSecret};
 use super::merge::{Evidence, Merged, merge};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::runtime::replace_file;
+use crate::runtime::{if_exists, replace_file};
 
 pub(crate) const FOLDER: &str = "keys";
 const KEYRING: &str = "keyring.json";
@@ -78,10 +78,7 @@ impl KeyStore {
 
     /// Returns the content of a file, or `None` if it does not exist.
     pub(super) fn read(&self, name: &str) -> Result<Option<String>, BackendError> {
-        match fs::read_to_string(self.path(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).map_err(|error| self.fail(error)),
-        }
+        if_exists(fs::read_to_string(self.path(name))).map_err(|error| self.fail(error))
     }
 
     /// Replaces a file under the folder's lock. `edit` receives its current content.

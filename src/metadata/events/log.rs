@@ -14,6 +14,7 @@ use super::file::{self, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
 use crate::metadata::error::MetadataError;
 use crate::metadata::open::Namespace;
+use crate::runtime::if_exists;
 use crate::types::Timestamp;
 
 /// Number of unsealed events that triggers sealing. A trade-off: every base repeats all unsealed
@@ -148,12 +149,7 @@ impl EventLog {
             if !old && bytes <= keep.bytes {
                 break;
             }
-            match fs::remove_file(self.dir.join(file.name())) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error.into());
-                }
-                _ => {}
-            }
+            if_exists(fs::remove_file(self.dir.join(file.name())))?;
             bytes -= file.bytes;
             removed += 1;
             let mut files = self.files.lock();

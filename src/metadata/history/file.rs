@@ -22,7 +22,7 @@ use parquet::file::properties::WriterProperties;
 use super::metric::Metric;
 use super::{Point, RESOLUTIONS, Series, SeriesKey};
 use crate::metadata::error::MetadataError;
-use crate::runtime::replace_file_with;
+use crate::runtime::{if_exists, replace_file_with};
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;
@@ -95,10 +95,7 @@ pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()
 /// Reads all series, or none if the file does not exist. Unknown resolutions and metrics are
 /// skipped.
 pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>, MetadataError> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        file => file?,
-    };
+    let Some(file) = if_exists(File::open(path))? else { return Ok(BTreeMap::new()) };
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(failed)?;
     let pairs = builder.metadata().file_metadata().key_value_metadata();
     let format = pairs.into_iter().flatten().find(|pair| pair.key == FORMAT_KEY);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::wire::{Envelope, Response, VERSION, short_path};
 use crate::protocol::handler::Handler;
 use crate::protocol::request::Message;
-use crate::runtime::Worker;
+use crate::runtime::{Worker, if_exists};
 use crate::types::error::usage;
 
 /// Maximum number of concurrent connections. Further ones are closed immediately.
@@ -32,10 +32,7 @@ const WRITE_DEADLINE: Duration = Duration::from_mins(1);
 /// Fails if the socket or the thread cannot be created.
 pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let socket = volume.join("control.sock");
-    match std::fs::remove_file(&socket) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    if_exists(std::fs::remove_file(&socket))?;
     let (_dir, path) = short_path(volume)?;
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o600))?;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::replace_file_with;
+use crate::runtime::{if_exists, replace_file_with};
 use crate::types::cid::sha256;
 use crate::types::{BackendId, Cid};
 
@@ -60,10 +60,7 @@ fn invalid(what: impl Into<String>) -> std::io::Error {
 /// # Errors
 /// Returns `InvalidData` if the file is malformed, or any other I/O error.
 pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
-    let file = match File::open(path(dir, id)) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
+    let Some(file) = if_exists(File::open(path(dir, id)))? else { return Ok(Vec::new()) };
     let mut lines = BufReader::new(file).lines();
     let head = lines.next().ok_or_else(|| invalid("it is empty"))??;
     let head: Head = serde_json::from_str(&head)?;

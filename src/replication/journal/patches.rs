@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::record::{Edit, PREFIX_LEN, Prefix, Record};
 use crate::metadata::Namespace;
 use crate::replication::error::ReplicationError;
+use crate::runtime::if_exists;
 
 /// The name of the file in a checkpoint folder. It is a concatenation of records.
 pub(crate) const PATCH_FILE: &str = "patches";
@@ -28,10 +28,7 @@ impl SavedPatches {
     /// Indexes the patches in a checkpoint folder, which need not have any.
     pub fn open(checkpoints: &Path) -> Result<Self, ReplicationError> {
         let mut saved = Self { path: checkpoints.join(PATCH_FILE), chains: HashMap::new() };
-        let file = match File::open(&saved.path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(saved),
-            file => file?,
-        };
+        let Some(file) = if_exists(File::open(&saved.path))? else { return Ok(saved) };
         let damaged = || {
             let path = saved.path.display();
             std::io::Error::other(format!(
@@ -86,9 +83,6 @@ impl SavedPatches {
 
     /// Deletes the file.
     pub fn remove(self) -> Result<(), ReplicationError> {
-        match std::fs::remove_file(&self.path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => Ok(removed?),
-        }
+        Ok(if_exists(std::fs::remove_file(&self.path)).map(drop)?)
     }
 }

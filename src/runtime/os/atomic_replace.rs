@@ -1,12 +1,14 @@
 //! Atomic file replacement.
 
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use rustix::fs::{CWD, RenameFlags, XattrFlags, fremovexattr, fsetxattr, getxattr, renameat_with};
 use rustix::io::Errno;
+
+use super::missing::if_exists;
 
 const ACL: &str = "system.posix_acl_access";
 const MAX_ACL_BYTES: usize = 64 << 10;
@@ -28,16 +30,10 @@ pub(crate) fn replace_file_with<T, E: From<io::Error>>(
     mode: u32,
     write: impl FnOnce(&mut File) -> Result<T, E>,
 ) -> Result<T, E> {
-    let old = match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        old => Some(old?),
-    };
+    let old = if_exists(fs::metadata(path))?;
     let temporary = path.with_extension("tmp");
     // A leftover from an earlier attempt may have a different mode.
-    match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-        _ => {}
-    }
+    if_exists(fs::remove_file(&temporary))?;
     let mode = if old.is_some() { 0o600 } else { mode };
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
     if let Some(old) = &old {

@@ -7,6 +7,7 @@ pub(super) mod direct_io;
 pub(super) mod disk_space;
 pub(super) mod lease;
 pub(super) mod medium;
+pub(super) mod missing;
 pub(super) mod mounts;
 pub(super) mod open_files;
 pub(super) mod space_reserve;

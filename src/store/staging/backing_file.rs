@@ -11,7 +11,7 @@ use super::header::{encode_header, parse_header};
 use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
 use super::record::APPEND_LEAVES;
-use crate::runtime::failpoint;
+use crate::runtime::{failpoint, if_exists};
 use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::StoreError;
 use crate::store::file_pool::system_disk;
@@ -353,10 +353,7 @@ impl Staging {
         } else {
             self.disk.remove(path)
         };
-        match gone {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io(path, e)),
-            _ => Ok(()),
-        }
+        if_exists(gone).map(drop).map_err(|e| StoreError::io(path, e))
     }
 
     fn retire_file(&self, path: &Path, file: &dyn DiskFile) -> std::io::Result<()> {

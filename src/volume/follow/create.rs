@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::backends::BackendSpec;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::replication::{Follower, PATCH_FILE, load_head};
-use crate::runtime::{Clock, SystemClock};
+use crate::runtime::{Clock, SystemClock, if_exists};
 use crate::types::error::{Result, failed, not_found, usage};
 use crate::volume::backend::keys::Ask;
 use crate::volume::create::{prepare_folder, write_settings};
@@ -37,12 +37,7 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
         head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
         let loaded = load_head(&head, (&namespace, &checkpoints), false).map_err(failed)?.recovered;
         // A follower reads patches from its own copy of the journal.
-        match std::fs::remove_file(checkpoints.join(PATCH_FILE)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed(error));
-            }
-            _ => {}
-        }
+        if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
         namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
         namespace.catalog.save_coverage().map_err(failed)?;
         Follower::begin(&namespace, Some(&head)).map_err(failed)?;

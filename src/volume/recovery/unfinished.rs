@@ -4,11 +4,12 @@
 //! downloads, which are the checkpoint's files and the pack indexes, and discards the rest.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use crate::backends::encryption::key_store::{self, KeyStore};
 use crate::metadata::checkpoint::Manifest;
+use crate::runtime::if_exists;
 use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::volume::backend::connect::PACK_INDEX_DIR;
 use crate::volume::create::prepare_folder;
@@ -37,10 +38,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
 }
 
 pub(super) fn end(dir: &Path) -> Result<()> {
-    match fs::remove_file(dir.join(RECOVERY_MARKER)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(dir.join(RECOVERY_MARKER))).map(drop).map_err(failed)
 }
 
 /// Like [`empty_on_failure`], but keeps the folder if a part of a checkpoint was downloaded.
@@ -83,10 +81,7 @@ fn discard(dir: &Path, keep_keys: bool) -> Result<()> {
 
 /// Returns the files in `dir` and below it.
 fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let Some(entries) = if_exists(fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for entry in entries {
         let entry = entry?;

@@ -16,6 +16,7 @@ use crate::archive::backup::index::Index;
 use crate::archive::backup::manifest::{Entry, Manifest, Problems, join};
 use crate::archive::backup::reader::{Listing, Piece, Reader, leaf_content};
 use crate::content::{Profile, leaf, unescape_name};
+use crate::runtime::if_exists;
 use crate::types::{Block, Cid, FileKind, Name, cid, counted, printable};
 
 /// Number of alternative names that are tried for one conflict.
@@ -113,9 +114,8 @@ impl Planner<'_, '_> {
 
     fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found, BackupError> {
         let place = self.options.place(path);
-        let metadata = match fs::symlink_metadata(&place) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Nothing),
-            result => result?,
+        let Some(metadata) = if_exists(fs::symlink_metadata(&place))? else {
+            return Ok(Found::Nothing);
         };
         let same = kind_of(&metadata) == entry.kind
             && match entry.kind {

@@ -9,6 +9,7 @@ use tempfile::NamedTempFile;
 
 use super::object::{Store, is_stray};
 use crate::archive::backup::error::BackupError;
+use crate::runtime::if_exists;
 use crate::types::printable;
 
 /// The folder of objects that are still being written.
@@ -90,9 +91,8 @@ impl Store for DirectoryStore {
 
     fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
         let path = self.root.join(folder);
-        let entries = match fs::read_dir(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            result => result.map_err(BackupError::at(&path))?,
+        let Some(entries) = if_exists(fs::read_dir(&path)).map_err(BackupError::at(&path))? else {
+            return Ok(Vec::new());
         };
         let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         let mut names = names.collect::<io::Result<Vec<_>>>().map_err(BackupError::at(&path))?;

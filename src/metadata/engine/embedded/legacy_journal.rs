@@ -35,6 +35,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::errors::{damaged, io_error};
 use super::wal::set_aside;
 use crate::metadata::error::MetadataError;
+use crate::runtime::if_exists;
 
 const START: u8 = 1;
 const ITEM: u8 = 2;
@@ -100,10 +101,7 @@ pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjal
 }
 
 fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        entries => entries?,
-    };
+    let Some(entries) = if_exists(std::fs::read_dir(dir))? else { return Ok(None) };
     let mut newest: Option<(u64, PathBuf)> = None;
     for entry in entries {
         let path = entry?.path();
