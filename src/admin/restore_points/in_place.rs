@@ -251,8 +251,14 @@ impl InPlace<'_, '_> {
             progress(before + counts.files).map_err(|error| std::io::Error::other(error).into())
         };
         let making = self.volume.vfs.begin_making(entry.parent, name);
-        let (source, destination) = ((self.view, old.ino), (entry.parent, name));
-        let copied = making.copy_from(source, destination, self.restoration, &mut on_page);
+        let copied = making.copy_from(
+            self.view,
+            old.ino,
+            entry.parent,
+            name,
+            self.restoration,
+            &mut on_page,
+        );
         let counts = copied.map_err(|error| vfs_failure(error, &entry.what))?;
         self.report.files += counts.files;
         self.report.directories += counts.directories;

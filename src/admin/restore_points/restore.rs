@@ -208,17 +208,16 @@ impl Operation for RestorePath {
         if let Some(to) = &self.to {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let (counts, _) =
-                create_atomically(volume, mountpoint, to, spool, |making, destination| {
+                create_atomically(volume, mountpoint, to, spool, |making, (parent, name)| {
                     let saved = volume.vfs.base.policies.policy_in(&view, top).map_err(failed)?;
-                    let rule =
-                        volume.vfs.base.policies.rule_to_keep(&saved, destination.0, &inode.policy);
+                    let rule = volume.vfs.base.policies.rule_to_keep(&saved, parent, &inode.policy);
                     restoration.top_rule = rule.map_err(failed)?;
                     let mut on_page = |counts: &TreeCounts| {
                         report_files(counts.files)
                             .map_err(|error| std::io::Error::other(error).into())
                     };
                     let copied =
-                        making.copy_from((&view, top), destination, &mut restoration, &mut on_page);
+                        making.copy_from(&view, top, parent, name, &mut restoration, &mut on_page);
                     copied.map_err(|error| vfs_failure(error, "restore"))
                 })?;
             (report.path, report.files) = (path_of(&split_path(to)?.0), counts.files);

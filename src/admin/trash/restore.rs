@@ -335,9 +335,7 @@ impl<'v> PathRestore<'v> {
                     volume.vfs.base.policies.rule_to_keep(&policy, parent, &node.inode.policy)?;
                 let mut restoration = Restoration { top_rule, ..Restoration::default() };
                 let making = volume.vfs.begin_making(parent, hidden);
-                making.copy_from((view, node.ino), (parent, hidden), &mut restoration, &mut |_| {
-                    Ok(())
-                })
+                making.copy_from(view, node.ino, parent, hidden, &mut restoration, &mut |_| Ok(()))
             });
             copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))
         })?;

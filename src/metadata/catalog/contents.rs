@@ -266,7 +266,8 @@ impl Tx<'_> {
     pub(crate) fn update_content(
         &mut self,
         root: &Cid,
-        (before, row): (&ContentRecord, Option<&QueueRecord>),
+        before: &ContentRecord,
+        row: Option<&QueueRecord>,
         change: &mut ContentChange<'_>,
     ) -> Result<(), MetadataError> {
         let mut after = before.clone();
@@ -434,7 +435,7 @@ impl Catalog {
                         continue;
                     };
                     let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
-                    tx.update_content(root, (&before, row.as_ref()), change)?;
+                    tx.update_content(root, &before, row.as_ref(), change)?;
                 }
                 Ok(())
             })?;

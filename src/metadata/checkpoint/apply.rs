@@ -144,7 +144,7 @@ impl RowWriter<'_, '_> {
     fn write(&mut self, key: &[u8], change: &Change) -> Result<(), MetadataError> {
         match change {
             Change::Inode(ino, new) => self.inode(key, *ino, new.as_ref()),
-            Change::Dentry(parent, name, new) => self.dentry(key, (*parent, name), new.as_ref()),
+            Change::Dentry(parent, name, new) => self.dentry(key, *parent, name, new.as_ref()),
             Change::Xattr(ino, _, new) => self.xattr(key, *ino, new.as_deref()),
             Change::Content(root, new) => self.content(key, root, new.as_ref()),
             Change::Event(..) => Ok(()),
@@ -183,7 +183,8 @@ impl RowWriter<'_, '_> {
     fn dentry(
         &mut self,
         key: &[u8],
-        (parent, name): (Ino, &Name),
+        parent: Ino,
+        name: &Name,
         new: Option<&DentryRecord>,
     ) -> Result<(), MetadataError> {
         let position = |cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());

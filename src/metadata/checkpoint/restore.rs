@@ -125,7 +125,7 @@ impl Loader {
                 let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
                 let row =
                     if has_queued { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
-                tx.update_content(&root, (&decode(key, value)?, row.as_ref()), change)?;
+                tx.update_content(&root, &decode(key, value)?, row.as_ref(), change)?;
                 tx.marked.clear();
                 count += 1;
                 Ok(())

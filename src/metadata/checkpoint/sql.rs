@@ -251,7 +251,8 @@ fn fill(
     };
     let tables: Vec<Table> = wanted.keys().filter_map(|name| Table::from_name(name)).collect();
     database.execute_batch("BEGIN")?;
-    let (mut count, mut outcome) = (0, Ok(()));
+    let mut count = 0;
+    let mut outcome = Ok(());
     namespace.each_row(&tables, &mut |change| {
         each_row(&change, &mut |table, _, row| {
             if outcome.is_ok() {
@@ -303,7 +304,8 @@ pub fn answer(
     let mut statement = database.prepare(query)?;
     let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
     let mut answer = Answer { columns, rows: Vec::new(), more: false };
-    let (mut found, mut bytes) = (statement.query([])?, 0);
+    let mut found = statement.query([])?;
+    let mut bytes = 0;
     while let Some(row) = found.next()? {
         if answer.rows.len() == limit || bytes >= MAX_RESULT_BYTES {
             answer.more = true;

@@ -67,7 +67,8 @@ impl EventFile {
         if first.len() != 20 || last.len() != 20 {
             return None;
         }
-        let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+        let first = first.parse().ok()?;
+        let last = last.parse().ok()?;
         (first <= last).then_some(Self { first, last, bytes })
     }
 }
@@ -250,8 +251,11 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>, Metada
     let (Some(numbers), Some(counts), Some(times)) = (numbers, counts, times) else {
         return Err(missing());
     };
-    let (kinds, severities) = (column("kind")?, column("severity")?);
-    let (subjects, details, backends) = (column("subject")?, column("detail")?, column("backend")?);
+    let kinds = column("kind")?;
+    let severities = column("severity")?;
+    let subjects = column("subject")?;
+    let details = column("detail")?;
+    let backends = column("backend")?;
     let event = |row: usize| NumberedEvent {
         number: numbers.value(row),
         event: EventRecord {

@@ -50,10 +50,12 @@ fn batch(
     step: i64,
     points: &[Point],
 ) -> Result<RecordBatch, MetadataError> {
-    let (mut metrics, mut backends) = (StringBuilder::new(), StringBuilder::new());
+    let mut metrics = StringBuilder::new();
+    let mut backends = StringBuilder::new();
     let mut steps = UInt32Builder::new();
     let mut times = TimestampMicrosecondBuilder::new().with_timezone("UTC");
-    let (mut values, mut samples) = (Float64Builder::new(), UInt32Builder::new());
+    let mut values = Float64Builder::new();
+    let mut samples = UInt32Builder::new();
     for point in points {
         metrics.append_value(metric.as_str());
         backends.append_option(Some(backend).filter(|backend| !backend.is_empty()));

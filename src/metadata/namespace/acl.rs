@@ -27,8 +27,10 @@ fn put(tx: &mut Tx<'_>, ino: Ino, name: &[u8], acl: &Acl) {
 /// there is none.
 pub(super) fn inherit(
     tx: &mut Tx<'_>,
-    (parent, directory): (Ino, &InodeRecord),
-    (ino, inode): (Ino, &mut InodeRecord),
+    parent: Ino,
+    directory: &InodeRecord,
+    ino: Ino,
+    inode: &mut InodeRecord,
     umask: u32,
 ) -> Result<(), MetadataError> {
     let default = if directory.has_xattrs { stored(tx, parent, acl::DEFAULT)? } else { None };

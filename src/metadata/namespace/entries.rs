@@ -87,7 +87,8 @@ pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
 /// Builds a new inode with the group and ACL that it inherits from its directory.
 pub(super) fn inherit(
     tx: &mut Tx<'_>,
-    (parent, directory): (Ino, &InodeRecord),
+    parent: Ino,
+    directory: &InodeRecord,
     ino: Ino,
     node: &NewNode,
 ) -> Result<InodeRecord, MetadataError> {
@@ -99,7 +100,7 @@ pub(super) fn inherit(
         inode.mode |= if node.kind == FileKind::Directory { SETGID } else { 0 };
     }
     if let Some(umask) = node.umask.filter(|_| node.kind != FileKind::Symlink) {
-        super::acl::inherit(tx, (parent, directory), (ino, &mut inode), umask)?;
+        super::acl::inherit(tx, parent, directory, ino, &mut inode, umask)?;
     }
     Ok(inode)
 }
@@ -115,38 +116,42 @@ pub(super) fn order_key(parent: Ino, cookie: u64) -> Vec<u8> {
 /// Appends an entry to a directory and updates `directory`. The caller must store that record.
 pub(super) fn add_entry(
     tx: &mut Tx<'_>,
-    (parent, directory): (Ino, &mut InodeRecord),
+    parent: Ino,
+    directory: &mut InodeRecord,
     name: &Name,
-    entry: (Ino, FileKind),
+    ino: Ino,
+    kind: FileKind,
     now: Timestamp,
 ) {
     let cookie = directory.next_cookie.max(FIRST_COOKIE);
     directory.next_cookie = cookie + 1;
-    add_entry_at(tx, (parent, directory), name, entry, cookie, now);
+    add_entry_at(tx, parent, directory, name, DentryRecord { ino, kind, cookie }, now);
 }
 
 /// Like [`add_entry`], but reuses the cookie of an earlier entry.
 pub(super) fn add_entry_at(
     tx: &mut Tx<'_>,
-    (parent, directory): (Ino, &mut InodeRecord),
+    parent: Ino,
+    directory: &mut InodeRecord,
     name: &Name,
-    (ino, kind): (Ino, FileKind),
-    cookie: u64,
+    entry: DentryRecord,
     now: Timestamp,
 ) {
+    let DentryRecord { ino, kind, cookie } = entry;
     directory.entries += 1;
     directory.size += name.as_bytes().len() as u64;
     directory.nlink += u32::from(kind == FileKind::Directory);
     directory.mtime = now;
     directory.ctime = now;
-    tx.put(dentry_key(parent, name), &DentryRecord { ino, kind, cookie });
+    tx.put(dentry_key(parent, name), &entry);
     let order = OrderRecord { name: name.clone(), ino, kind };
     tx.inner.put(&order_key(parent, cookie), &encode(&order));
 }
 
 pub(super) fn remove_entry(
     tx: &mut Tx<'_>,
-    (parent, directory): (Ino, &mut InodeRecord),
+    parent: Ino,
+    directory: &mut InodeRecord,
     name: &Name,
     dentry: &DentryRecord,
     now: Timestamp,
@@ -249,8 +254,8 @@ impl Entries {
             if is_directory && directory.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(parent));
             }
-            let inode = inherit(tx, (parent, &directory), ino, node)?;
-            add_entry(tx, (parent, &mut directory), name, (ino, node.kind), node.now);
+            let inode = inherit(tx, parent, &directory, ino, node)?;
+            add_entry(tx, parent, &mut directory, name, ino, node.kind, node.now);
             tx.charge_new(parent, &inode)?;
             tx.put_inode(parent, &directory);
             tx.put_inode(ino, &inode);
@@ -315,7 +320,7 @@ impl Entries {
             }
             inode.nlink += 1;
             inode.ctime = now;
-            add_entry(tx, (parent, &mut directory), name, (ino, inode.kind), now);
+            add_entry(tx, parent, &mut directory, name, ino, inode.kind, now);
             tx.put_inode(parent, &directory);
             tx.put_inode(ino, &inode);
             Ok(inode)
@@ -355,7 +360,7 @@ impl Entries {
             if dentry.kind == FileKind::Directory {
                 return Err(MetadataError::IsADirectory(dentry.ino));
             }
-            remove_entry(tx, (parent, &mut directory), name, &dentry, now);
+            remove_entry(tx, parent, &mut directory, name, &dentry, now);
             tx.put_inode(parent, &directory);
             let removed = unlink_inode(tx, dentry.ino, parent, now)?;
             // With quotas, unlinking and reaping must be charged in separate transactions.
@@ -383,7 +388,7 @@ impl Entries {
             if inode.entries > 0 {
                 return Err(MetadataError::NotEmpty(dentry.ino));
             }
-            remove_entry(tx, (parent, &mut directory), name, &dentry, now);
+            remove_entry(tx, parent, &mut directory, name, &dentry, now);
             tx.put_inode(parent, &directory);
             unlink_inode(tx, dentry.ino, parent, now)
         })

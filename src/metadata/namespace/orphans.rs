@@ -13,7 +13,7 @@ impl Entries {
         let ino = self.db.next_ino()?;
         self.db.run(|tx| {
             let directory = tx.directory(parent)?;
-            let mut inode = inherit(tx, (parent, &directory), ino, node)?;
+            let mut inode = inherit(tx, parent, &directory, ino, node)?;
             inode.nlink = 0;
             tx.charge_new(parent, &inode)?;
             let chain =

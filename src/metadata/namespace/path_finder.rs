@@ -53,7 +53,8 @@ impl PathFinder {
         &self,
         roots: impl IntoIterator<Item = Cid>,
     ) -> Result<HashMap<Cid, String>, MetadataError> {
-        let (mut entries, mut wanted) = (Vec::new(), HashMap::new());
+        let mut entries = Vec::new();
+        let mut wanted = HashMap::new();
         for root in roots {
             match self.cache.get(&root) {
                 Some(Cached::Found(entry)) if self.content_of(&entry)? == Some(root) => {
@@ -70,7 +71,8 @@ impl PathFinder {
         for (directory, files) in self.scan(wanted, SCAN_LIMIT)? {
             entries.extend(self.names_in(directory, files)?);
         }
-        let (mut directories, mut paths) = (HashMap::new(), HashMap::new());
+        let mut directories = HashMap::new();
+        let mut paths = HashMap::new();
         for (root, (directory, name)) in entries {
             let parent = match directories.entry(directory) {
                 hash_map::Entry::Occupied(known) => known.into_mut(),
@@ -176,7 +178,8 @@ impl PathFinder {
         directory: Ino,
         mut files: HashMap<Ino, Cid>,
     ) -> Result<Vec<(Cid, Entry)>, MetadataError> {
-        let (mut found, mut after) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut after = 0;
         while let Some(page) =
             unless_removed(self.namespace.read_directory(directory, after, PAGE))?
         {

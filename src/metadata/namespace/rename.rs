@@ -107,9 +107,9 @@ impl Entries {
             }
             let same = from.0 == to.0;
             if !same && tx.db.has_quotas() {
-                charge_rename(tx, (from.0, source.ino), to.0)?;
+                charge_rename(tx, from.0, source.ino, to.0)?;
                 if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
-                    charge_rename(tx, (to.0, existing.ino), from.0)?;
+                    charge_rename(tx, to.0, existing.ino, from.0)?;
                 }
             }
             let more = |kind, replaced: Option<FileKind>| {
@@ -124,20 +124,21 @@ impl Entries {
             {
                 return Err(MetadataError::TooManyLinks(from.0));
             }
-            remove_entry(tx, (from.0, &mut old), from.1, &source, now);
+            remove_entry(tx, from.0, &mut old, from.1, &source, now);
             if same {
                 new = old.clone();
             }
             if let Some(existing) = &target {
-                remove_entry(tx, (to.0, &mut new), to.1, existing, now);
+                remove_entry(tx, to.0, &mut new, to.1, existing, now);
             }
             // A replaced name, or an inode that stays in its directory, keeps its cookie. A
             // concurrent readdir then sees each once, and a loop that renames the entries it reads
             // terminates.
-            let entry = (source.ino, source.kind);
             match target.map(|existing| existing.cookie).or(same.then_some(source.cookie)) {
-                Some(cookie) => add_entry_at(tx, (to.0, &mut new), to.1, entry, cookie, now),
-                None => add_entry(tx, (to.0, &mut new), to.1, entry, now),
+                Some(cookie) => {
+                    add_entry_at(tx, to.0, &mut new, to.1, DentryRecord { cookie, ..source }, now)
+                }
+                None => add_entry(tx, to.0, &mut new, to.1, source.ino, source.kind, now),
             }
             if same {
                 old = new.clone();
@@ -145,9 +146,8 @@ impl Entries {
             let mut removed = None;
             match (&target, mode) {
                 (Some(existing), RenameMode::Exchange) => {
-                    let entry = (existing.ino, existing.kind);
-                    let cookie = source.cookie;
-                    add_entry_at(tx, (from.0, &mut old), from.1, entry, cookie, now);
+                    let entry = DentryRecord { cookie: source.cookie, ..*existing };
+                    add_entry_at(tx, from.0, &mut old, from.1, entry, now);
                     if same {
                         new = old.clone();
                     }
@@ -159,7 +159,7 @@ impl Entries {
             if let Some((ino, node)) = &whiteout {
                 let gid = if old.mode & SETGID == 0 { node.gid } else { old.gid };
                 let inode = InodeRecord { parent: from.0, gid, ..new_inode(node) };
-                add_entry(tx, (from.0, &mut old), from.1, (*ino, inode.kind), now);
+                add_entry(tx, from.0, &mut old, from.1, *ino, inode.kind, now);
                 tx.charge_new(from.0, &inode)?;
                 tx.put_inode(*ino, &inode);
                 tx.delta.inode(None, Some(&inode));
@@ -209,7 +209,7 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> 
 }
 
 /// Moves a file's quota charge when it is renamed into another directory.
-fn charge_rename(tx: &mut Tx<'_>, (from, ino): (Ino, Ino), to: Ino) -> Result<(), MetadataError> {
+fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<(), MetadataError> {
     let old = tx.quotas_in(from)?;
     let new = tx.quotas_in(to)?;
     if old == new {

@@ -149,7 +149,7 @@ impl SnapshotTrees {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote, MetadataError> {
-        self.create_snapshot_of(&self.views.now()?, name, (top, path), now, progress)
+        self.create_snapshot_of(&self.views.now()?, name, top, path, now, progress)
     }
 
     /// Like [`Self::create_snapshot`], of the tree in `moment`.
@@ -157,7 +157,8 @@ impl SnapshotTrees {
         &self,
         moment: &TreeView<'_>,
         name: &Name,
-        (top, path): (Ino, &str),
+        top: Ino,
+        path: &str,
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote, MetadataError> {
@@ -227,14 +228,17 @@ impl SnapshotTrees {
     ) -> Result<(Ino, TreeCounts), MetadataError> {
         let view = self.views.now()?;
         let mut restoration = Restoration::default();
-        self.copy_from((&view, top), (parent, name), &mut restoration, now, progress)
+        self.copy_from(&view, top, parent, name, &mut restoration, now, progress)
     }
 
     /// Like [`Self::copy_tree`], from any view.
+    #[expect(clippy::too_many_arguments, reason = "a source, a destination and three options")]
     pub fn copy_from(
         &self,
-        (view, top): (&TreeView<'_>, Ino),
-        (parent, name): (Ino, &Name),
+        view: &TreeView<'_>,
+        top: Ino,
+        parent: Ino,
+        name: &Name,
         restoration: &mut Restoration,
         now: Timestamp,
         progress: CopyProgress<'_>,
@@ -309,7 +313,7 @@ impl SnapshotTrees {
                 }
                 self.db.run(|tx| {
                     let mut directory = tx.directory(Ino::SNAPSHOTS)?;
-                    remove_entry(tx, (Ino::SNAPSHOTS, &mut directory), &name, &dentry, now);
+                    remove_entry(tx, Ino::SNAPSHOTS, &mut directory, &name, &dentry, now);
                     tx.put_inode(Ino::SNAPSHOTS, &directory);
                     Ok(())
                 })?;

@@ -225,7 +225,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         };
         let from = self.from.rows.as_ref();
         let now = self.now;
-        let made = self.snapshots.db.run(|tx| put_all(tx, &entries, (from, now), below))?;
+        let made = self.snapshots.db.run(|tx| put_all(tx, &entries, from, now, below))?;
         self.counts.files += made.files;
         self.counts.directories += made.directories;
         self.counts.bytes += made.bytes;
@@ -238,7 +238,8 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 fn put_all(
     tx: &mut Tx<'_>,
     entries: &[Entry],
-    moment: (&dyn Reader, Timestamp),
+    from: &dyn Reader,
+    now: Timestamp,
     below: Option<Ino>,
 ) -> Result<TreeCounts, MetadataError> {
     let mut counts = TreeCounts::default();
@@ -258,7 +259,7 @@ fn put_all(
         let known = if entry.linked { tx.get(&keys::inode(entry.ino))? } else { None };
         match known {
             Some(known) => put_link(tx, entry, known)?,
-            None => put_node(tx, entry, moment, below, &mut counts)?,
+            None => put_node(tx, entry, from, now, below, &mut counts)?,
         }
     }
     if let Some((ino, row)) = last {
@@ -294,7 +295,8 @@ fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<(), Me
 fn put_node(
     tx: &mut Tx<'_>,
     entry: &Entry,
-    (from, now): (&dyn Reader, Timestamp),
+    from: &dyn Reader,
+    now: Timestamp,
     below: Option<Ino>,
     counts: &mut TreeCounts,
 ) -> Result<(), MetadataError> {

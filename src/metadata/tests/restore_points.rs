@@ -250,10 +250,12 @@ fn large_directory_is_restored_in_order_without_lost_files() {
         tree.remove_unreferenced(&[cid::of_raw(&[1])], (9, 0)).unwrap();
         let view = tree.views.at(number).unwrap();
         let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
-        let place = (Ino::ROOT, &name("back"));
+        let back = name("back");
         let copied = tree.snapshots.copy_from(
-            (&view, directory),
-            place,
+            &view,
+            directory,
+            Ino::ROOT,
+            &back,
             &mut restoration,
             at(9),
             &mut |_| Ok(()),

@@ -210,8 +210,10 @@ impl OpenFiles {
     /// short copy, and the caller's next request encounters it.
     fn copy_part(
         &self,
-        (from, from_offset): (HandleId, u64),
-        (to, to_offset): (HandleId, u64),
+        from: HandleId,
+        from_offset: u64,
+        to: HandleId,
+        to_offset: u64,
         len: u64,
     ) -> Result<u64, VfsError> {
         let source = self.handles.get(from)?;
@@ -368,9 +370,9 @@ impl OpenFiles {
         let files = Arc::clone(self);
         let fetched = FetchedBlocks::default();
         move || {
-            let from = (from, from_offset);
-            let to = (to, to_offset);
-            files.fetch.with_fetched(&fetched, || files.copy_part(from, to, len))
+            files
+                .fetch
+                .with_fetched(&fetched, || files.copy_part(from, from_offset, to, to_offset, len))
         }
     }
 }

@@ -218,14 +218,16 @@ impl Making {
         progress: Progress<'_>,
     ) -> Result<TreeCounts, VfsError> {
         let view = self.grafts.namespace.views.now()?;
-        self.copy_from((&view, top), (parent, name), &mut Restoration::default(), progress)
+        self.copy_from(&view, top, parent, name, &mut Restoration::default(), progress)
     }
 
     /// Like [`Making::copy_tree`], from any view.
     pub(crate) fn copy_from(
         &self,
-        source: (&TreeView<'_>, Ino),
-        (parent, name): (Ino, &Name),
+        view: &TreeView<'_>,
+        top: Ino,
+        parent: Ino,
+        name: &Name,
         restoration: &mut Restoration,
         progress: Progress<'_>,
     ) -> Result<TreeCounts, VfsError> {
@@ -233,8 +235,10 @@ impl Making {
         grafts.access.refuse_read_only(&[parent])?;
         let now = grafts.clock.now();
         let copied = grafts.namespace.snapshots.copy_from(
-            source,
-            (parent, name),
+            view,
+            top,
+            parent,
+            name,
             restoration,
             now,
             progress,

@@ -51,13 +51,10 @@ impl Snapshots {
         let roots = self.cuts.keep_sealed(&cut)?;
         let path = self.namespace.path_of(top)?.ok_or(MetadataError::NotFound)?;
         let path = printable_path(&path);
-        let made = self.namespace.snapshots.create_snapshot_of(
-            &cut.view,
-            name,
-            (top, &path),
-            cut.time,
-            progress,
-        );
+        let made = self
+            .namespace
+            .snapshots
+            .create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
         self.replicator.submit(&roots);
         self.snapshots_changed();
         let made = made?;

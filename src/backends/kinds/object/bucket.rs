@@ -21,7 +21,8 @@ use crate::types::printable;
 
 /// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, BackendError> {
-    let (operator, location) = (&store.small, store.about.location.as_str());
+    let operator = &store.small;
+    let location = store.about.location.as_str();
     if let Some(id) = marker(operator, location).await? {
         return Ok(id);
     }

@@ -29,7 +29,8 @@ impl JournalStore for ObjectBackend {
 
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
         self.refuse_writes()?;
-        let (bucket, key) = (&self.bucket, key(name));
+        let bucket = &self.bucket;
+        let key = key(name);
         let fail = |error| bucket.fail_to_write("the journal", error);
         if bucket.is_conditional() {
             let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
@@ -44,7 +45,8 @@ impl JournalStore for ObjectBackend {
     }
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
-        let (key, mut data) = (key(name), Vec::new());
+        let key = key(name);
+        let mut data = Vec::new();
         for start in (0..len).step_by(PART as usize) {
             let mut options = ReadOptions::default();
             if len > PART {

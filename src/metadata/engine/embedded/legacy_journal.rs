@@ -122,7 +122,8 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
 fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     let length = file.metadata()?.len();
     let mut input = Input { from: BufReader::with_capacity(1 << 18, file), at: 0, length };
-    let (mut whole, mut mark) = (0, None);
+    let mut whole = 0;
+    let mut mark = None;
     while let Some(found) = batch(&mut input)? {
         whole = input.at;
         mark = found.mark.or(mark);
@@ -136,7 +137,8 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(tail.start))?;
     (&*file).take((tail.end - tail.start).min(MAX_SEARCH_BYTES)).read_to_end(&mut bytes)?;
-    let (mut at, mut first) = (0, None);
+    let mut at = 0;
+    let mut first = None;
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let mut input = Input { from: rest, at: 0, length: rest.len() as u64 };
         let Some(found) = (if rest[0] == START { batch(&mut input)? } else { None }) else {
@@ -221,7 +223,8 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<13>()? else {
         return Ok(None);
     };
-    let (mut hasher, mut mark) = (Xxh3::new(), None);
+    let mut hasher = Xxh3::new();
+    let mut mark = None;
     for _ in 0..u32::from_le_bytes(count) {
         match input.take::<1>()? {
             Some([ITEM]) => {

@@ -162,7 +162,7 @@ impl Fsck {
                 inode.nlink = 1;
             }
             let now = directory.mtime;
-            add_entry(tx, (folder, &mut directory), &name, (ino, inode.kind), now);
+            add_entry(tx, folder, &mut directory, &name, ino, inode.kind, now);
             tx.put_inode(folder, &directory);
             tx.put_inode(ino, &inode);
             Ok(())

@@ -155,7 +155,8 @@ impl Transport {
             answer = send(client).await.map_err(Failure::of_sending);
         }
         let answer = answer?;
-        let (status, headers) = (answer.status(), answer.headers().clone());
+        let status = answer.status();
+        let headers = answer.headers().clone();
         if !status.is_server_error() && status != http::StatusCode::TOO_MANY_REQUESTS {
             progress::report();
             slot.complete();
