@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::error::BackendError;
+use super::error::Result;
 use super::journal::JournalStore;
 use super::leaves::Leaves;
 use super::notice::Notice;
@@ -119,13 +119,13 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// Succeeds if the block already exists with the right length, so a corrupt replica must be
     /// deleted before it is uploaded again. The caller must ensure that the data matches the CID.
-    async fn put(&self, block: &Block) -> Result<(), BackendError>;
+    async fn put(&self, block: &Block) -> Result<()>;
 
     /// Stores several blocks and returns once all are durable. Pack layouts write them together.
     ///
     /// After a crash, a DAG node is present only if the earlier blocks that it links to are
     /// present. Unrelated blocks may be written in any order.
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         for block in blocks {
             self.put(block).await?;
         }
@@ -142,21 +142,21 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// Behaves like `put_many`, except that an existing object under a leaf's key may be kept,
     /// whatever it contains.
-    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         leaves.put_by_parts(self).await
     }
 
     /// Returns a block's data without verifying it. `range` must be within the block.
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError>;
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes>;
 
     /// Returns the presence of each block, in the order of `cids`.
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError>;
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>>;
 
     /// Deletes a block. Succeeds if the block does not exist.
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError>;
+    async fn delete(&self, cid: &Cid) -> Result<()>;
 
     /// Deletes several blocks in any order. After an error, the state of each is unknown.
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         for cid in cids {
             self.delete(cid).await?;
         }
@@ -165,27 +165,27 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns one page of the block listing. After an error, nothing is known about the remaining
     /// blocks.
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError>;
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage>;
 
     /// Durably points `name` at a CID. A name has at most 200 bytes from `a-z0-9-_./`.
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError>;
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()>;
 
     /// Returns the names that start with `prefix`, sorted, with their CIDs. A damaged name, or a
     /// foreign file among the names, is listed with [`of_nothing`](crate::types::cid::of_nothing).
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError>;
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>>;
 
     /// Deletes a name. Succeeds if the name does not exist.
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError>;
+    async fn delete_name(&self, name: &str) -> Result<()>;
 
     /// Returns the space usage.
-    async fn usage(&self) -> Result<Usage, BackendError>;
+    async fn usage(&self) -> Result<Usage>;
 
     /// Checks as cheaply as possible that the backend is reachable and writable.
-    async fn probe(&self) -> Result<(), BackendError>;
+    async fn probe(&self) -> Result<()>;
 
     /// Runs one compaction step, for layouts where deleting a block does not free its space.
     /// Returns `true` if more work remains.
-    async fn compact(&self) -> Result<bool, BackendError> {
+    async fn compact(&self) -> Result<bool> {
         Ok(false)
     }
 
@@ -198,13 +198,13 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Like `presence`, to plan an upload. To save requests it may report a stored block as absent.
     #[doc(hidden)]
-    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.presence(cids).await
     }
 
     /// Like `get` of a whole block, for a reader that may want the blocks stored beside it next.
     #[doc(hidden)]
-    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
         self.get(cid, None).await
     }
 
@@ -235,7 +235,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Runs a trial on scratch objects. Returns `false` if it does not apply to this backend.
     #[doc(hidden)]
-    async fn run_trial(&self, _trial: Trial) -> Result<bool, BackendError> {
+    async fn run_trial(&self, _trial: Trial) -> Result<bool> {
         Ok(false)
     }
 
@@ -260,7 +260,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         _cid: &Cid,
         _is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
-    ) -> Result<Vec<Block>, BackendError> {
+    ) -> Result<Vec<Block>> {
         Ok(Vec::new())
     }
 
@@ -273,13 +273,13 @@ pub trait Backend: Send + Sync + 'static {
     /// Deletes the packs that were replaced long enough ago, and takes one step to update the stored
     /// index.
     #[doc(hidden)]
-    async fn maintain(&self) -> Result<(), BackendError> {
+    async fn maintain(&self) -> Result<()> {
         Ok(())
     }
 
     /// Rewrites the pack head if it is damaged.
     #[doc(hidden)]
-    async fn repair_head(&self) -> Result<(), BackendError> {
+    async fn repair_head(&self) -> Result<()> {
         Ok(())
     }
 

@@ -4,14 +4,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::error::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind, Result};
 use crate::types::{Block, Cid, cid};
 
 /// Maximum length of a name, in bytes.
 pub(crate) const NAME_MAX: usize = 200;
 
 /// Rejects a block that exceeds [`Block::MAX_LEN`], which no reader would accept.
-pub(crate) fn block(block: &Block) -> Result<(), BackendError> {
+pub(crate) fn block(block: &Block) -> Result<()> {
     if block.data.len() <= Block::MAX_LEN {
         return Ok(());
     }
@@ -28,11 +28,7 @@ pub(crate) fn block(block: &Block) -> Result<(), BackendError> {
 
 /// Returns the requested range, or the whole block if there is none. Rejects a range that is out of
 /// bounds.
-pub(crate) fn range(
-    cid: &Cid,
-    asked: Option<Range<u64>>,
-    len: u64,
-) -> Result<Range<u64>, BackendError> {
+pub(crate) fn range(cid: &Cid, asked: Option<Range<u64>>, len: u64) -> Result<Range<u64>> {
     let range = asked.unwrap_or(0..len);
     if range.start <= range.end && range.end <= len {
         return Ok(range);
@@ -55,7 +51,7 @@ pub(crate) fn name_value(content: &[u8]) -> Cid {
 
 /// Rejects a name that is not portable across backends. A valid name has 1 to 200 bytes from
 /// `a-z0-9-_./`, and no component is empty, `.` or `..`.
-pub(crate) fn name(name: &str) -> Result<(), BackendError> {
+pub(crate) fn name(name: &str) -> Result<()> {
     let allowed = |b: u8| {
         b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.' | b'/')
     };
@@ -74,11 +70,7 @@ pub(crate) fn name(name: &str) -> Result<(), BackendError> {
 }
 
 /// Returns the requested range of a block that was downloaded whole.
-pub(crate) fn slice(
-    cid: &Cid,
-    asked: Option<Range<u64>>,
-    data: Bytes,
-) -> Result<Bytes, BackendError> {
+pub(crate) fn slice(cid: &Cid, asked: Option<Range<u64>>, data: Bytes) -> Result<Bytes> {
     let range = range(cid, asked, data.len() as u64)?;
     Ok(data.slice(range.start as usize..range.end as usize))
 }

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 
 use super::backend::{Backend, Presence};
 use super::check::NAME_MAX;
-use super::error::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind, Result};
 use super::leaves::{Leaves, Source};
 use crate::types::{Block, Cid, cid};
 
@@ -39,11 +39,11 @@ fn equal<T: PartialEq + std::fmt::Debug>(rule: &'static str, found: &T, wanted: 
     Err(Violation { rule, found: format!("found {found:.200?}, wanted {wanted:.200?}") })
 }
 
-fn done<T>(rule: &'static str, result: Result<T, BackendError>) -> Result<T, Violation> {
+fn done<T>(rule: &'static str, result: Result<T>) -> Result<T, Violation> {
     result.map_err(|error| Violation { rule, found: format!("{error} ({:?})", error.kind) })
 }
 
-fn refused<T>(rule: &'static str, result: Result<T, BackendError>, kind: ErrorKind) -> Check {
+fn refused<T>(rule: &'static str, result: Result<T>, kind: ErrorKind) -> Check {
     match result {
         Err(error) if error.kind == kind => Ok(()),
         Err(error) => Err(Violation { rule, found: format!("{error} ({:?})", error.kind) }),
@@ -176,7 +176,7 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
 struct BlockSource(Vec<Block>);
 
 impl Source for BlockSource {
-    fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
+    fn read(&self, id: &Cid) -> Result<Bytes> {
         let found = self.0.iter().find(|block| block.cid == *id).map(|block| block.data.clone());
         found.ok_or_else(|| BackendError::new(ErrorKind::Invalid, "not in the source"))
     }

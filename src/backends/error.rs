@@ -2,6 +2,8 @@
 
 use crate::types::macros::named_enum;
 
+pub(crate) type Result<T, E = BackendError> = std::result::Result<T, E>;
+
 named_enum! {
     /// Classification of a failure. Retries and health tracking depend on it.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

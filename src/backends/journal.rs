@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::error::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind, Result};
 
 /// The folder of the journal, beside `blocks` and `names`.
 pub(super) const FOLDER: &str = "journal";
@@ -25,7 +25,7 @@ pub enum JournalMode {
 /// Encrypts and authenticates the records of an encrypted backend.
 pub trait RecordCipher: Send + Sync {
     /// Returns an envelope that holds `records`.
-    fn encrypt(&self, records: &[u8]) -> Result<Vec<u8>, BackendError>;
+    fn encrypt(&self, records: &[u8]) -> Result<Vec<u8>>;
 
     /// Does part of the work of the next `encrypt`, while no caller waits for it.
     fn prepare(&self);
@@ -51,7 +51,7 @@ pub trait JournalStore: Send + Sync {
     }
 
     /// Creates an object. Returns false if it exists.
-    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError>;
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool>;
 
     /// Writes into an existing object. Returns false if the object `successor` exists once the data
     /// is durable.
@@ -61,16 +61,16 @@ pub trait JournalStore: Send + Sync {
         _offset: u64,
         _data: Bytes,
         _successor: &str,
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         Err(BackendError::new(ErrorKind::Unsupported, format!("cannot append to {name}")))
     }
 
     /// Reads an object whose listed length is `len`. Returns `None` if it does not exist.
-    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError>;
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>>;
 
     /// Returns the names and lengths of all objects, in any order.
-    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError>;
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>>;
 
     /// Deletes objects, ignoring those that do not exist.
-    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError>;
+    async fn delete_segments(&self, names: &[String]) -> Result<()>;
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::task::JoinHandle;
 
 use super::backend::Backend;
-use super::error::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind, Result};
 use crate::types::{Block, Cid};
 
 /// Number of leaves buffered per batch for backends that cannot stream an upload.
@@ -19,7 +19,7 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// # Errors
     /// Any error aborts the upload and is returned to its caller.
-    fn read(&self, id: &Cid) -> Result<Bytes, BackendError>;
+    fn read(&self, id: &Cid) -> Result<Bytes>;
 }
 
 /// A list of blocks without links, whose data is read during the upload. One call can upload many
@@ -82,7 +82,7 @@ impl Leaves {
     }
 
     /// Reads one leaf and checks its length. Blocks the calling thread.
-    pub(super) fn read(&self, (id, len): (Cid, u64)) -> Result<Bytes, BackendError> {
+    pub(super) fn read(&self, (id, len): (Cid, u64)) -> Result<Bytes> {
         let data = self.source.read(&id)?;
         if data.len() as u64 == len {
             return Ok(data);
@@ -92,16 +92,13 @@ impl Leaves {
     }
 
     /// Starts reading one leaf on the blocking pool. Must be called within a Tokio runtime.
-    pub(super) fn begin(&self, row: (Cid, u64)) -> JoinHandle<Result<Bytes, BackendError>> {
+    pub(super) fn begin(&self, row: (Cid, u64)) -> JoinHandle<Result<Bytes>> {
         let leaves = self.clone();
         tokio::task::spawn_blocking(move || leaves.read(row))
     }
 
     /// Uploads the leaves in small batches with `put_many`.
-    pub(super) async fn put_by_parts<B: Backend + ?Sized>(
-        &self,
-        backend: &B,
-    ) -> Result<(), BackendError> {
+    pub(super) async fn put_by_parts<B: Backend + ?Sized>(&self, backend: &B) -> Result<()> {
         for rows in self.rows.chunks(CONCURRENCY) {
             let mut blocks = Vec::with_capacity(rows.len());
             for row in rows {
@@ -114,9 +111,7 @@ impl Leaves {
 }
 
 /// Flattens the result of a read task, mapping a panic or cancellation to an error.
-pub(super) fn join_read(
-    read: Result<Result<Bytes, BackendError>, tokio::task::JoinError>,
-) -> Result<Bytes, BackendError> {
+pub(super) fn join_read(read: Result<Result<Bytes>, tokio::task::JoinError>) -> Result<Bytes> {
     read.unwrap_or_else(|cut| {
         let message = format!("a block read was interrupted: {cut}");
         Err(BackendError::new(ErrorKind::Other, message))

@@ -18,7 +18,7 @@ use super::catalog::policy_set::KeepStrictest;
 use super::catalog::stats::{Stats, StatsDelta};
 use super::engine::scan::Scan;
 use super::engine::traits::{Commit, Engine, Transaction};
-use super::error::MetadataError;
+use super::error::{MetadataError, Result};
 use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
@@ -89,7 +89,7 @@ pub(crate) struct Tx<'t> {
 }
 
 impl Tx<'_> {
-    pub(super) fn get<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
+    pub(super) fn get<T: Stored>(&self, key: &[u8]) -> Result<Option<T>> {
         self.inner.get(key)?.map(|value| decode(key, &value)).transpose()
     }
 
@@ -105,11 +105,11 @@ impl Tx<'_> {
         self.marked.push(key);
     }
 
-    pub(super) fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub(super) fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         self.get(&keys::inode(ino))?.ok_or(MetadataError::NotFound)
     }
 
-    pub(super) fn directory(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub(super) fn directory(&self, ino: Ino) -> Result<InodeRecord> {
         let inode = self.inode(ino)?;
         match inode.kind {
             FileKind::Directory => Ok(inode),
@@ -122,15 +122,12 @@ impl Tx<'_> {
     }
 
     /// Returns the first key that starts with `prefix`.
-    pub(super) fn first_key_with_prefix(
-        &self,
-        prefix: &[u8],
-    ) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub(super) fn first_key_with_prefix(&self, prefix: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.inner.key_page(prefix, &keys::end_of(prefix), 1)?.pop())
     }
 
     /// Returns all rows whose keys start with `prefix`.
-    pub(super) fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
+    pub(super) fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         self.inner.below(prefix)
     }
 }
@@ -141,7 +138,7 @@ impl Database {
     }
 
     /// Reads a committed row.
-    pub fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
+    pub fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>> {
         self.engine.get(key)?.map(|value| decode(key, &value)).transpose()
     }
 
@@ -164,10 +161,7 @@ impl Database {
     /// Runs `body` in a transaction, retrying until it commits. After repeated conflicts the last
     /// attempt holds the commit lock throughout, which excludes all other commits. Engine
     /// backpressure is applied before taking the lock, never under it.
-    pub fn run<T>(
-        &self,
-        mut body: impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
-    ) -> Result<T, MetadataError> {
+    pub fn run<T>(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<T>) -> Result<T> {
         for _ in 0..OPTIMISTIC_ATTEMPTS {
             self.engine.admit()?;
             let mut begun = self.begin()?;
@@ -191,7 +185,7 @@ impl Database {
         }
     }
 
-    pub fn begin(&self) -> Result<OpenTransaction<'_>, MetadataError> {
+    pub fn begin(&self) -> Result<OpenTransaction<'_>> {
         let generation = self.quotas.generation();
         let points = self.restore_points();
         Ok(OpenTransaction { inner: self.engine.begin()?, generation, points })
@@ -200,8 +194,8 @@ impl Database {
     pub fn attempt<T>(
         &self,
         begun: &mut OpenTransaction<'_>,
-        body: &mut impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
-    ) -> Result<(T, SideEffects), MetadataError> {
+        body: &mut impl FnMut(&mut Tx<'_>) -> Result<T>,
+    ) -> Result<(T, SideEffects)> {
         let mut tx = Tx {
             db: self,
             inner: begun.inner.as_mut(),
@@ -225,7 +219,7 @@ impl Database {
         commit_state: &mut CommitState,
         begun: OpenTransaction<'_>,
         changes: &SideEffects,
-    ) -> Result<Commit, MetadataError> {
+    ) -> Result<Commit> {
         let OpenTransaction { mut inner, generation, points } = begun;
         let SideEffects { delta, charges, marked, journal } = changes;
         let has_stale_points = !marked.is_empty() && !Arc::ptr_eq(&points, &self.points.read());
@@ -279,7 +273,7 @@ impl Database {
     }
 
     /// Allocates an inode number that this volume has never used.
-    pub fn next_ino(&self) -> Result<Ino, MetadataError> {
+    pub fn next_ino(&self) -> Result<Ino> {
         let mut numbers = self.numbers.lock();
         if numbers.is_empty() {
             let end = numbers.end + INO_BATCH;

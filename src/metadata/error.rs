@@ -2,6 +2,8 @@
 
 use crate::types::Ino;
 
+pub(crate) type Result<T, E = MetadataError> = std::result::Result<T, E>;
+
 /// An error from a metadata operation. Each POSIX condition has its own variant, which `vfs::error`
 /// maps to an errno.
 #[derive(Debug, thiserror::Error)]

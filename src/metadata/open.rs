@@ -57,6 +57,9 @@ pub(super) const FORMAT: u32 = 12;
 pub(super) const FORMAT_WITH_RESTORE_POINTS: u32 = 13;
 
 /// A volume's POSIX tree and catalog, stored in an [`Engine`].
+///
+/// Beside the errors that a method names, any read can fail with `Storage` or `Damaged`, and any
+/// change also with `Contended`.
 pub struct Namespace {
     pub(crate) db: Arc<Database>,
     pub(crate) views: Arc<Views>,

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::backend::calls::BackendCalls;
 use super::dag_walk::{VisitedBlocks, children};
-use super::error::ReplicationError;
+use super::error::{ReplicationError, Result};
 use super::machine::Outcome;
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, ErrorKind, Presence, block_paths};
@@ -41,10 +41,7 @@ fn missing(id: &Cid) -> ContentError {
 
 /// Returns whether the walk found a complete DAG. A failed call says nothing about the DAG, so it
 /// is returned as an error.
-fn verdict(
-    failure: Option<ReplicationError>,
-    walked: Result<(), ContentError>,
-) -> Result<bool, ReplicationError> {
+fn verdict(failure: Option<ReplicationError>, walked: Result<(), ContentError>) -> Result<bool> {
     match (failure, walked) {
         (Some(error), _) => Err(error),
         (None, Ok(())) => Ok(true),
@@ -59,8 +56,8 @@ fn is_whole(
     calls: &BackendCalls,
     root: &Cid,
     record: &ContentRecord,
-) -> Result<bool, ReplicationError> {
-    let there = |wanted: &[(Cid, Option<u64>)]| -> Result<bool, ReplicationError> {
+) -> Result<bool> {
+    let there = |wanted: &[(Cid, Option<u64>)]| -> Result<bool> {
         let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
         let found = calls.wait(backend.presence(&cids))?;
         let right = |(presence, (_, len)): (&Presence, &(Cid, Option<u64>))| matches!(presence, Presence::Present(n) if len.is_none_or(|len| len == *n));
@@ -127,7 +124,7 @@ fn import_from(
     source: &BlockSource<'_>,
     (backend, calls): (&dyn Backend, &BackendCalls),
     root: &Cid,
-) -> Result<bool, ReplicationError> {
+) -> Result<bool> {
     let failure = RefCell::new(None);
     let fail = |error: ReplicationError| {
         *failure.borrow_mut() = Some(error);
@@ -158,7 +155,7 @@ fn import_from(
 
 /// Waits for a backend that serves external files to index them. Its listing returns empty pages
 /// until the scan is complete.
-fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<(), ReplicationError> {
+fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<()> {
     let mut from = None;
     loop {
         let page = calls.wait(backend.list(from.as_deref(), 1))?;
@@ -181,7 +178,7 @@ impl Replicator {
         source: Option<&BlockSource<'_>>,
         dry_run: bool,
         progress: &mut dyn FnMut(&Adopted),
-    ) -> Result<Adopted, ReplicationError> {
+    ) -> Result<Adopted> {
         let shared = &self.shared;
         let unreachable =
             || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");

@@ -7,6 +7,8 @@ use crate::metadata::MetadataError;
 use crate::store::StoreError;
 use crate::types::{BackendId, Cid};
 
+pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
+
 /// An error from the replication layer.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {

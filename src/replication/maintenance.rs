@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::backend::status::BackendState;
-use super::error::ReplicationError;
+use super::error::{ReplicationError, Result};
 use super::machine::{Ailing, MOST_ANSWERS, Pace, Proven};
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
@@ -19,7 +19,7 @@ const QUEUE_SAMPLE: usize = 1024;
 
 impl Replicator {
     /// Reopens a backend, probes it and refreshes its usage.
-    fn reopen(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>, ReplicationError> {
+    fn reopen(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
         let calls = &self.shared.calls;
         let (wanted, dir) = (spec.clone(), self.shared.options.places_dir.clone());
         let opening = async {
@@ -46,7 +46,7 @@ impl Replicator {
         Ok(backend)
     }
 
-    fn spec(&self, id: &BackendId) -> Result<BackendSpec, ReplicationError> {
+    fn spec(&self, id: &BackendId) -> Result<BackendSpec> {
         let gone = || BackendError::new(ErrorKind::NotFound, "the volume has no such backend");
         Ok(self.shared.registry.spec_of(id).ok_or_else(gone)?)
     }
@@ -56,7 +56,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Returns `Backend` if the backend does not respond, or a metadata error.
-    pub fn recover_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
+    pub fn recover_backend(&self, id: &BackendId) -> Result<()> {
         let shared = &self.shared;
         shared.registry.end_ejection(id);
         let backend = self.reopen(&self.spec(id)?).inspect_err(|error| {
@@ -74,7 +74,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the setting cannot be persisted.
-    pub fn set_read_only(&self, id: &BackendId, on: bool) -> Result<(), ReplicationError> {
+    pub fn set_read_only(&self, id: &BackendId, on: bool) -> Result<()> {
         let shared = &self.shared;
         shared.registry.set_read_only(id, on);
         self.persist_backend(id)?;
@@ -94,7 +94,7 @@ impl Replicator {
     }
 
     /// Persists a backend's record.
-    pub(super) fn persist_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
+    pub(super) fn persist_backend(&self, id: &BackendId) -> Result<()> {
         let shared = &self.shared;
         let record: Option<BackendRecord> =
             shared.registry.fleet().read().get(id).map(|member| member.record.clone());
@@ -200,7 +200,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn proven_at(&self, id: &BackendId) -> Result<Proven, ReplicationError> {
+    pub fn proven_at(&self, id: &BackendId) -> Result<Proven> {
         Ok(self.shared.machine.proven_at(id)?)
     }
 
@@ -208,7 +208,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), ReplicationError> {
+    pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<()> {
         Ok(self.shared.machine.heal(roots, found)?)
     }
 
@@ -216,7 +216,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), ReplicationError> {
+    pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<()> {
         Ok(self.shared.machine.survey(roots, found)?)
     }
 

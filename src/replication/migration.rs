@@ -1,6 +1,6 @@
 //! Starts, advances and ends migration jobs, which move replicas between backends.
 
-use super::error::ReplicationError;
+use super::error::Result;
 use super::machine::MoveReport;
 use super::replicator::Replicator;
 use crate::metadata::{MoveKind, MoveRecord};
@@ -12,7 +12,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be updated.
-    pub fn begin_move(&self, record: &MoveRecord) -> Result<u32, ReplicationError> {
+    pub fn begin_move(&self, record: &MoveRecord) -> Result<u32> {
         let shared = &self.shared;
         let number = shared.machine.begin_move(record)?;
         if let (MoveKind::Replace, Some(from)) = (record.kind, &record.from) {
@@ -27,7 +27,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be updated.
-    pub fn end_move(&self, number: u32, record: &MoveRecord) -> Result<(), ReplicationError> {
+    pub fn end_move(&self, number: u32, record: &MoveRecord) -> Result<()> {
         let shared = &self.shared;
         shared.machine.end_move(number)?;
         if let (MoveKind::Replace, Some(from)) = (record.kind, &record.from) {
@@ -42,7 +42,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the setting cannot be persisted.
-    pub fn set_draining(&self, id: &BackendId, draining: bool) -> Result<(), ReplicationError> {
+    pub fn set_draining(&self, id: &BackendId, draining: bool) -> Result<()> {
         self.shared.registry.fleet().write().set_draining(id, draining);
         self.persist_backend(id)
     }
@@ -51,7 +51,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn move_some(&self) -> Result<Vec<(u32, MoveRecord, MoveReport)>, ReplicationError> {
+    pub fn move_some(&self) -> Result<Vec<(u32, MoveRecord, MoveReport)>> {
         let reports = self.shared.machine.move_some()?;
         self.shared.scheduler.notify();
         Ok(reports)

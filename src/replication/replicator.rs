@@ -10,7 +10,7 @@ use super::alerts::events::Events;
 use super::backend::calls::BackendCalls;
 use super::backend::probe;
 use super::backend::registry::Registry;
-use super::error::ReplicationError;
+use super::error::Result;
 use super::fetch::contents;
 use super::fetch::fetcher::{Fetcher, Wanted};
 use super::fetch::replica_locations::Whereabouts;
@@ -66,7 +66,7 @@ impl Replicator {
         clock: Arc<dyn Clock>,
         shutdown: Shutdown,
         options: ReplicatorOptions,
-    ) -> Result<Arc<Self>, ReplicationError> {
+    ) -> Result<Arc<Self>> {
         let replicator = Self::new(namespace, store, registry, bridge, clock, options)?;
         replicator.start_threads(shutdown)?;
         Ok(replicator)
@@ -80,7 +80,7 @@ impl Replicator {
         bridge: Bridge,
         clock: Arc<dyn Clock>,
         options: ReplicatorOptions,
-    ) -> Result<Arc<Self>, ReplicationError> {
+    ) -> Result<Arc<Self>> {
         let calls = BackendCalls {
             bridge,
             stop: Cancel::default(),
@@ -108,7 +108,7 @@ impl Replicator {
 
     /// Starts the background work. Define the volume's policies first: until then, every pin is
     /// planned under the built-in default. Dropping the replicator stops the threads.
-    pub(crate) fn start_threads(&self, shutdown: Shutdown) -> Result<(), ReplicationError> {
+    pub(crate) fn start_threads(&self, shutdown: Shutdown) -> Result<()> {
         if !self.shared.registry.is_passive() {
             scheduler::start(&self.shared)?;
             verifier::start(&self.shared)?;
@@ -188,7 +188,7 @@ impl Replicator {
     ///
     /// # Errors
     /// The same as [`Replicator::level`].
-    pub fn wait(&self, root: &Cid, policy: &Policy) -> Result<WriteResult, ReplicationError> {
+    pub fn wait(&self, root: &Cid, policy: &Policy) -> Result<WriteResult> {
         self.block_on(self.level(root, policy))
     }
 
@@ -211,7 +211,7 @@ impl Replicator {
         &self,
         root: &Cid,
         policy: &Policy,
-    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         self.level_with(root, policy, Patience::FromStart)
     }
 
@@ -220,7 +220,7 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
         patience: Patience,
-    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         acknowledge::wait(
             Arc::clone(&self.shared),
             *root,
@@ -235,7 +235,7 @@ impl Replicator {
         &self,
         root: &Cid,
         policy: &Policy,
-    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         acknowledge::wait(
             shared,
@@ -338,7 +338,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Returns `NoGoodCopy` with each backend's failure.
-    pub fn fetch(&self, id: &Cid) -> Result<Bytes, ReplicationError> {
+    pub fn fetch(&self, id: &Cid) -> Result<Bytes> {
         self.shared.fetcher.block(id)
     }
 
@@ -346,7 +346,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the local store cannot be read.
-    pub fn here(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
+    pub fn here(&self, id: &Cid) -> Result<Option<Bytes>> {
         self.shared.fetcher.here(id)
     }
 
@@ -354,7 +354,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the local store's index cannot be read.
-    pub fn is_here(&self, id: &Cid) -> Result<bool, ReplicationError> {
+    pub fn is_here(&self, id: &Cid) -> Result<bool> {
         self.shared.fetcher.is_here(id)
     }
 
@@ -363,10 +363,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Returns `NoGoodCopy` with each backend's failure.
-    pub fn bring(
-        &self,
-        wanted: Wanted,
-    ) -> impl Future<Output = Result<Bytes, ReplicationError>> + Send + use<> {
+    pub fn bring(&self, wanted: Wanted) -> impl Future<Output = Result<Bytes>> + Send + use<> {
         Arc::clone(&self.shared.fetcher).bring(wanted)
     }
 
@@ -374,7 +371,7 @@ impl Replicator {
     pub(crate) fn await_readable(
         &self,
         wanted: Wanted,
-    ) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {
+    ) -> impl Future<Output = Result<()>> + Send + use<> {
         Arc::clone(&self.shared.fetcher).await_readable(wanted)
     }
 
@@ -404,7 +401,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts, ReplicationError> {
+    pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts> {
         self.shared.whereabouts(root)
     }
 
@@ -413,15 +410,11 @@ impl Replicator {
     /// # Errors
     /// Returns `NoGoodCopy` for the first pin that cannot be downloaded. The other pins are still
     /// downloaded.
-    pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64, ReplicationError> {
+    pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64> {
         self.fetch_until(roots, &Cancel::default())
     }
 
-    pub(crate) fn fetch_until(
-        &self,
-        roots: &[Cid],
-        cancel: &Cancel,
-    ) -> Result<u64, ReplicationError> {
+    pub(crate) fn fetch_until(&self, roots: &[Cid], cancel: &Cancel) -> Result<u64> {
         let (mut count, mut first, mut downloaded) = (0, Ok(()), Vec::new());
         for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots, cancel)) {
             match result {
@@ -442,7 +435,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be updated.
-    pub fn replan(&self) -> Result<u64, ReplicationError> {
+    pub fn replan(&self) -> Result<u64> {
         let places = self.shared.registry.places();
         let moment = self.shared.machine.moment(&places);
         let count = self.shared.namespace.update_all_contents(&mut |root, record, row| {
@@ -459,7 +452,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be updated.
-    pub fn plan_recovered(&self) -> Result<u64, ReplicationError> {
+    pub fn plan_recovered(&self) -> Result<u64> {
         let places = self.shared.registry.places();
         let moment = self.shared.machine.moment(&places);
         Ok(self.shared.namespace.update_loaded_contents(&mut |root, record, row| {

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use crate::types::{Cid, SegmentId};
 
+pub(crate) type Result<T, E = StoreError> = std::result::Result<T, E>;
+
 /// An error from the local store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {

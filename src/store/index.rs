@@ -6,7 +6,7 @@ use std::ops::Bound;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use super::error::StoreError;
+use super::error::Result;
 use crate::types::{Checksum, Cid, SegmentId};
 
 /// The position of a block in a segment file.
@@ -47,13 +47,13 @@ pub trait BlockIndex: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`StoreError::Index`].
-    fn get(&self, cid: &Cid) -> Result<Option<Location>, StoreError>;
+    fn get(&self, cid: &Cid) -> Result<Option<Location>>;
 
     /// Applies `changes` atomically.
     ///
     /// # Errors
     /// [`StoreError::Index`].
-    fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError>;
+    fn apply(&self, changes: &[IndexChange]) -> Result<()>;
 
     /// Like [`BlockIndex::apply`], and keeps the given checksums with the entries that it puts. An
     /// index need not keep them: a block without one is hashed instead.
@@ -64,7 +64,7 @@ pub trait BlockIndex: Send + Sync + 'static {
         &self,
         changes: &[IndexChange],
         _checksums: &HashMap<Cid, Checksum>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         self.apply(changes)
     }
 
@@ -72,7 +72,7 @@ pub trait BlockIndex: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`StoreError::Index`].
-    fn checksum(&self, _cid: &Cid) -> Result<Option<Checksum>, StoreError> {
+    fn checksum(&self, _cid: &Cid) -> Result<Option<Checksum>> {
         Ok(None)
     }
 
@@ -80,13 +80,13 @@ pub trait BlockIndex: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`StoreError::Index`].
-    fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError>;
+    fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>>;
 
     /// Returns the indexed length of every pack.
     ///
     /// # Errors
     /// [`StoreError::Index`].
-    fn marks(&self) -> Result<Vec<IndexMark>, StoreError>;
+    fn marks(&self) -> Result<Vec<IndexMark>>;
 }
 
 /// An in-memory index, for tests.
@@ -103,11 +103,11 @@ struct State {
 }
 
 impl BlockIndex for MemoryIndex {
-    fn get(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
+    fn get(&self, cid: &Cid) -> Result<Option<Location>> {
         Ok(self.state.read().blocks.get(&cid.to_bytes()).map(|(_, location)| *location))
     }
 
-    fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError> {
+    fn apply(&self, changes: &[IndexChange]) -> Result<()> {
         let mut state = self.state.write();
         for change in changes {
             match change {
@@ -128,14 +128,14 @@ impl BlockIndex for MemoryIndex {
         Ok(())
     }
 
-    fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError> {
+    fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>> {
         let state = self.state.read();
         let start = after.map_or(Bound::Unbounded, |cid| Bound::Excluded(cid.to_bytes()));
         let rows = state.blocks.range((start, Bound::Unbounded)).take(limit);
         Ok(rows.map(|(_, entry)| *entry).collect())
     }
 
-    fn marks(&self) -> Result<Vec<IndexMark>, StoreError> {
+    fn marks(&self) -> Result<Vec<IndexMark>> {
         let state = self.state.read();
         let mark =
             |(segment, len): (&u64, &u64)| IndexMark { segment: SegmentId(*segment), len: *len };

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use super::cache::budget::Budget;
 use super::cache::read_cache::{ReadCache, Trust};
 use super::disk::{Disk, DiskFile};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::file_pool::system_disk;
 use super::gc::recent::RecentBlocks;
 use super::gc::retained::RetainCounts;
@@ -117,11 +117,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Io`, `Index`.
-    pub fn open(
-        dir: &Path,
-        index: Arc<dyn BlockIndex>,
-        options: StoreOptions,
-    ) -> Result<Self, StoreError> {
+    pub fn open(dir: &Path, index: Arc<dyn BlockIndex>, options: StoreOptions) -> Result<Self> {
         Self::open_on(system_disk(), dir, index, &options)
     }
 
@@ -130,7 +126,7 @@ impl LocalStore {
         dir: &Path,
         index: Arc<dyn BlockIndex>,
         options: &StoreOptions,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self> {
         let layout = Layout::new(dir);
         let poisoned = Arc::new(AtomicBool::new(false));
         let budget = options.budget.map(Budget::new);
@@ -173,7 +169,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Index`, `Io`.
-    pub fn contains(&self, cid: &Cid) -> Result<bool, StoreError> {
+    pub fn contains(&self, cid: &Cid) -> Result<bool> {
         let recent = self.gate.read();
         self.is_present(&recent, cid)
     }
@@ -182,7 +178,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Corrupt`, `SegmentMissing`, `Index`, `Io`.
-    pub fn get(&self, cid: &Cid) -> Result<Option<Bytes>, StoreError> {
+    pub fn get(&self, cid: &Cid) -> Result<Option<Bytes>> {
         if let Some(data) = identity(cid).or_else(|| self.cache.get(cid)) {
             return Ok(Some(data));
         }
@@ -198,7 +194,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// Same as [`LocalStore::get`], and `Io` if the range exceeds the block.
-    pub fn read(&self, cid: &Cid, offset: u64, buf: &mut [u8]) -> Result<bool, StoreError> {
+    pub fn read(&self, cid: &Cid, offset: u64, buf: &mut [u8]) -> Result<bool> {
         if let Some(data) = identity(cid).or_else(|| self.cache.get(cid)) {
             self.copy_part(cid, &data, offset, buf)?;
             return Ok(true);
@@ -229,7 +225,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Index`.
-    pub fn locate(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
+    pub fn locate(&self, cid: &Cid) -> Result<Option<Location>> {
         self.index.get(cid)
     }
 
@@ -238,7 +234,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `NoSpace` if the write would use the disk's reserve; `Io`.
-    pub fn admit(&self, bytes: u64, owed: u64) -> Result<(), StoreError> {
+    pub fn admit(&self, bytes: u64, owed: u64) -> Result<()> {
         let fits = self.take_credit(&self.space_credit, bytes, |_| owed)?;
         fits.then_some(()).ok_or(StoreError::NoSpace)
     }
@@ -250,7 +246,7 @@ impl LocalStore {
         credit: &AtomicU64,
         bytes: u64,
         owed: impl FnOnce(u64) -> u64,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         let take = |credit: u64| credit.checked_sub(bytes);
         if credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
             return Ok(true);
@@ -274,7 +270,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Index`.
-    pub fn list(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, u64)>, StoreError> {
+    pub fn list(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, u64)>> {
         let page = self.index.page(after, limit)?;
         Ok(page.into_iter().map(|(cid, location)| (cid, location.len.into())).collect())
     }
@@ -306,7 +302,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `NoSpace`, `TooLarge` (over [`Block::MAX_LEN`]), `Poisoned`, `Index`, `Io`.
-    pub fn append(&self, blocks: &[Block]) -> Result<PackTicket, StoreError> {
+    pub fn append(&self, blocks: &[Block]) -> Result<PackTicket> {
         let recent = self.gate.read();
         let (mut fresh, mut bad) = (Vec::with_capacity(blocks.len()), Vec::new());
         for block in blocks {
@@ -328,7 +324,7 @@ impl LocalStore {
 
     /// Returns whether an indexed block matches its hash, so that new data is never deduplicated
     /// against a corrupt copy.
-    fn is_good(&self, cid: &Cid) -> Result<bool, StoreError> {
+    fn is_good(&self, cid: &Cid) -> Result<bool> {
         let Some(location) = self.index.get(cid)? else { return Ok(identity(cid).is_some()) };
         if self.cache.is_verified(&location) {
             return Ok(true);
@@ -353,12 +349,12 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Poisoned`, `Index`, `NoSpace`, `Io`.
-    pub fn sync(&self, ticket: PackTicket) -> Result<(), StoreError> {
+    pub fn sync(&self, ticket: PackTicket) -> Result<()> {
         self.packs.sync(ticket.0)
     }
 
     /// Like [`LocalStore::sync`], for everything appended so far.
-    pub(crate) fn sync_appended(&self) -> Result<(), StoreError> {
+    pub(crate) fn sync_appended(&self) -> Result<()> {
         self.packs.sync(self.packs.appended())
     }
 
@@ -367,7 +363,7 @@ impl LocalStore {
     /// # Errors
     /// `Io` if the data does not match the CID; otherwise the same as [`LocalStore::append`] and
     /// [`LocalStore::sync`].
-    pub fn repair(&self, block: &Block) -> Result<(), StoreError> {
+    pub fn repair(&self, block: &Block) -> Result<()> {
         if !block.is_intact() {
             let reason =
                 format!("the replacement data for block {} does not match its CID", block.cid);
@@ -379,7 +375,7 @@ impl LocalStore {
 
     /// Replaces a corrupt or missing block with data that the caller has verified. The replacement
     /// is durable and indexed after `sync`; a crash before that restores the old entry.
-    pub(super) fn put_replacement(&self, block: &Block) -> Result<PackTicket, StoreError> {
+    pub(super) fn put_replacement(&self, block: &Block) -> Result<PackTicket> {
         let recent = self.gate.read();
         self.cache.forget(&block.cid, self.find(&block.cid)?.as_ref());
         self.put(&recent, &[block], true)
@@ -404,7 +400,7 @@ impl LocalStore {
         sizes: (u64, u64, u64),
         pages: &[(u64, Vec<u8>)],
         options: StagingOptions,
-    ) -> Result<Staging, StoreError> {
+    ) -> Result<Staging> {
         let disk = self.disk.clone();
         let dir = self.layout.staging();
         let mut staging = Staging::adopt_on(disk, &dir, ino, sizes, pages, options)?;
@@ -422,7 +418,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Index`.
-    pub fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError> {
+    pub fn apply(&self, changes: &[IndexChange]) -> Result<()> {
         let _gate = self.gate.write();
         for change in changes {
             if let IndexChange::Remove(cid) | IndexChange::Put(cid, _) = change {
@@ -442,7 +438,7 @@ impl LocalStore {
         recent: &RecentBlocks,
         blocks: &[&Block],
         again: bool,
-    ) -> Result<PackTicket, StoreError> {
+    ) -> Result<PackTicket> {
         for block in blocks {
             recent.touch(&block.cid);
         }
@@ -455,7 +451,7 @@ impl LocalStore {
         Ok(PackTicket(ticket))
     }
 
-    fn is_present(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool, StoreError> {
+    fn is_present(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool> {
         if self.packs.pending(cid).is_some() {
             recent.touch(cid);
             return Ok(true);
@@ -464,7 +460,7 @@ impl LocalStore {
     }
 
     /// Ignores pending blocks, because the caller still has to wait for their sync.
-    fn is_indexed(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool, StoreError> {
+    fn is_indexed(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool> {
         if identity(cid).is_some() {
             return Ok(true);
         }
@@ -478,7 +474,7 @@ impl LocalStore {
         Ok(present)
     }
 
-    fn find_to_read(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
+    fn find_to_read(&self, cid: &Cid) -> Result<Option<Location>> {
         let found = self.find(cid)?;
         let metrics = telemetry::metrics();
         let counter =
@@ -489,7 +485,7 @@ impl LocalStore {
 
     /// Looks up a block. Pending blocks are checked first, because a concurrent sync moves them
     /// into the index.
-    pub(super) fn find(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
+    pub(super) fn find(&self, cid: &Cid) -> Result<Option<Location>> {
         match self.packs.pending(cid) {
             Some(location) => Ok(Some(location)),
             None => self.index.get(cid),
@@ -497,7 +493,7 @@ impl LocalStore {
     }
 
     /// Reads a block, verifying it on first use.
-    fn load(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
+    fn load(&self, cid: &Cid, location: Location) -> Result<Bytes> {
         self.retry_if_moved(cid, location, |location| self.load_from(cid, location, Check::Fast))
     }
 
@@ -506,8 +502,8 @@ impl LocalStore {
         &self,
         cid: &Cid,
         mut location: Location,
-        mut read: impl FnMut(&Location) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        mut read: impl FnMut(&Location) -> Result<T>,
+    ) -> Result<T> {
         loop {
             let error = match read(&location) {
                 Ok(data) => return Ok(data),
@@ -520,7 +516,7 @@ impl LocalStore {
         }
     }
 
-    fn load_from(&self, cid: &Cid, location: &Location, check: Check) -> Result<Bytes, StoreError> {
+    fn load_from(&self, cid: &Cid, location: &Location, check: Check) -> Result<Bytes> {
         let len = location.len as usize;
         if len > Block::MAX_LEN {
             return Err(StoreError::Corrupt {
@@ -535,13 +531,7 @@ impl LocalStore {
     }
 
     /// Reads the whole block into `buf`. After an error, the contents of `buf` must not be used.
-    fn fill(
-        &self,
-        cid: &Cid,
-        location: &Location,
-        buf: &mut [u8],
-        check: Check,
-    ) -> Result<(), StoreError> {
+    fn fill(&self, cid: &Cid, location: &Location, buf: &mut [u8], check: Check) -> Result<()> {
         self.files.read(cid, location, 0, buf)?;
         let is_fast = check == Check::Fast;
         let may_have_checksum =
@@ -569,23 +559,17 @@ impl LocalStore {
         Ok(())
     }
 
-    pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>, StoreError> {
+    pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>> {
         self.index.checksum(cid)
     }
 
     /// Reads and hashes a block even if it was verified before, or has a checksum.
-    pub(super) fn rehash(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
+    pub(super) fn rehash(&self, cid: &Cid, location: Location) -> Result<Bytes> {
         self.cache.forget(cid, Some(&location));
         self.retry_if_moved(cid, location, |location| self.load_from(cid, location, Check::Hash))
     }
 
-    fn copy_part(
-        &self,
-        cid: &Cid,
-        data: &Bytes,
-        offset: u64,
-        buf: &mut [u8],
-    ) -> Result<(), StoreError> {
+    fn copy_part(&self, cid: &Cid, data: &Bytes, offset: u64, buf: &mut [u8]) -> Result<()> {
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let part = start.checked_add(buf.len()).and_then(|end| data.get(start..end));
         let part = part.ok_or_else(|| {
@@ -603,7 +587,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Poisoned` after a failed sync.
-    pub fn check_poison(&self) -> Result<(), StoreError> {
+    pub fn check_poison(&self) -> Result<()> {
         if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
     }
 
@@ -629,7 +613,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Io`.
-    pub fn discard_staging_except(&self, keep: &[SegmentId]) -> Result<u64, StoreError> {
+    pub fn discard_staging_except(&self, keep: &[SegmentId]) -> Result<u64> {
         super::recover::discard_staging(self.disk.as_ref(), &self.layout, keep)
     }
 }

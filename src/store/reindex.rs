@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::{self, Layout};
 use crate::content::car::CarReader;
@@ -19,11 +19,7 @@ const BATCH: usize = 4096;
 
 /// Hashes every block in the store at `dir` and adds it to `index`. Flat segments hold raw
 /// leaves of `leaf_bytes`. Changes no file.
-pub(crate) fn reindex(
-    dir: &Path,
-    leaf_bytes: u64,
-    index: &dyn BlockIndex,
-) -> Result<(), StoreError> {
+pub(crate) fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Result<()> {
     let layout = Layout::new(dir);
     for shard in entries(&layout.segments())? {
         if !std::fs::metadata(&shard).map_err(|error| StoreError::io(&shard, error))?.is_dir() {
@@ -40,7 +36,7 @@ pub(crate) fn reindex(
 }
 
 /// Copies all entries of one index into another.
-pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(), StoreError> {
+pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<()> {
     let mut after = None;
     loop {
         let page = from.page(after.as_ref(), BATCH)?;
@@ -53,7 +49,7 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
     to.apply(&marks.collect::<Vec<_>>())
 }
 
-fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
+fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
     let listed = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     match listed {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -61,7 +57,7 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
     }
 }
 
-fn segments(dir: &Path, extension: &str) -> Result<Vec<(SegmentId, PathBuf)>, StoreError> {
+fn segments(dir: &Path, extension: &str) -> Result<Vec<(SegmentId, PathBuf)>> {
     let parse = |path: PathBuf| {
         Some((layout::parse_segment_name(path.file_name()?.to_str()?, extension)?, path))
     };
@@ -75,7 +71,7 @@ fn index_flat(
     path: &Path,
     leaf_bytes: u64,
     index: &dyn BlockIndex,
-) -> Result<(), StoreError> {
+) -> Result<()> {
     let io = |error| StoreError::io(path, error);
     let file = File::open(path).map_err(io)?;
     let size = file.metadata().map_err(io)?.len();
@@ -100,7 +96,7 @@ fn index_flat(
     index.apply(&changes)
 }
 
-fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result<(), StoreError> {
+fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result<()> {
     let file = File::open(path).map_err(|error| StoreError::io(path, error))?;
     let size = file.metadata().map_err(|error| StoreError::io(path, error))?.len();
     let mut changes = Vec::new();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::disk::OpenMode;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout;
 use super::local::{LocalStore, StoreUsage, VerifyProblem};
 use crate::types::{Cid, SegmentId};
@@ -22,7 +22,7 @@ impl LocalStore {
         deep: bool,
         report: &mut dyn FnMut(VerifyProblem),
         progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let (mut blocks, mut bytes) = (0, 0);
         let mut after = None;
         loop {
@@ -58,7 +58,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// Same as [`LocalStore::get`].
-    pub fn reread(&self, cid: &Cid) -> Result<Option<Bytes>, StoreError> {
+    pub fn reread(&self, cid: &Cid) -> Result<Option<Bytes>> {
         let _gate = self.gate.read();
         let Some(location) = self.find(cid)? else { return Ok(None) };
         self.rehash(cid, location).map(Some)
@@ -69,7 +69,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Io`.
-    pub fn usage(&self) -> Result<StoreUsage, StoreError> {
+    pub fn usage(&self) -> Result<StoreUsage> {
         let root = self.layout.root();
         let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
         let known = *self.used.lock();
@@ -91,7 +91,7 @@ impl LocalStore {
         })
     }
 
-    pub(super) fn allocated(&self, id: SegmentId) -> Result<u64, StoreError> {
+    pub(super) fn allocated(&self, id: SegmentId) -> Result<u64> {
         let path = self.layout.file(id);
         match self.disk.open(&path, OpenMode::Read).and_then(|file| file.stat()) {
             Ok(stat) => Ok(stat.allocated),
@@ -103,8 +103,8 @@ impl LocalStore {
     /// Visits every segment file, packs first.
     pub(super) fn for_each_segment(
         &self,
-        visit: &mut dyn FnMut(SegmentId) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
+        visit: &mut dyn FnMut(SegmentId) -> Result<()>,
+    ) -> Result<()> {
         let list = |dir: &std::path::Path| self.disk.list(dir).map_err(|e| StoreError::io(dir, e));
         let folders = list(&self.layout.segments())?;
         let flat = folders.iter().map(|shard| (self.layout.segments().join(shard), "seg"));

@@ -12,7 +12,7 @@ use quick_cache::sync::Cache;
 use rustix::io::Errno;
 
 use super::caller::Caller;
-use super::error::VfsError;
+use super::error::{Result, VfsError};
 use super::filesystem::Vfs;
 use super::handle::{HandleId, OpenOptions};
 use super::interface::{
@@ -96,7 +96,7 @@ impl ActiveVfs {
         }
     }
 
-    fn make_referenced(&self, parent: Ino, name: &Name, node: NewNode) -> Result<Entry, VfsError> {
+    fn make_referenced(&self, parent: Ino, name: &Name, node: NewNode) -> Result<Entry> {
         let vfs = self.get();
         let created = vfs.create(parent, name, &NewNode { now: vfs.shared.clock.now(), ..node })?;
         vfs.orphans.add_reference(created.ino);
@@ -105,10 +105,7 @@ impl ActiveVfs {
 
     /// Serves a request that locks a file's state. While the file is being committed or a block is
     /// missing, the request waits without holding a thread or a lock.
-    fn retrying<T>(
-        &self,
-        work: impl Fn(&Vfs) -> Result<T, VfsError> + Send + 'static,
-    ) -> Response<T> {
+    fn retrying<T>(&self, work: impl Fn(&Vfs) -> Result<T> + Send + 'static) -> Response<T> {
         let current = Arc::clone(&self.current);
         let fetched = FetchedBlocks::default();
         Response::start(move || {
@@ -120,7 +117,7 @@ impl ActiveVfs {
     fn change_inode(
         &self,
         ino: Ino,
-        change: impl Fn(&Vfs) -> Result<InodeRecord, VfsError> + Send + 'static,
+        change: impl Fn(&Vfs) -> Result<InodeRecord> + Send + 'static,
     ) -> Response<Entry> {
         let seen = self.get().seen();
         let times = self.cache_times(true);
@@ -280,12 +277,7 @@ impl Operations for ActiveVfs {
         self.retrying(move |vfs| vfs.rename((parent, &name), (new_parent, &new_name), mode))
     }
 
-    fn list(
-        &self,
-        ino: Ino,
-        cookie: u64,
-        is_full: &mut dyn FnMut(DirEntry) -> bool,
-    ) -> Result<(), VfsError> {
+    fn list(&self, ino: Ino, cookie: u64, is_full: &mut dyn FnMut(DirEntry) -> bool) -> Result<()> {
         self.get().list_until(ino, cookie, is_full)
     }
 
@@ -324,11 +316,7 @@ impl Operations for ActiveVfs {
         })
     }
 
-    fn lend(
-        &self,
-        ino: Ino,
-        accept: &mut dyn FnMut(&File) -> io::Result<()>,
-    ) -> Result<(), VfsError> {
+    fn lend(&self, ino: Ino, accept: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()> {
         self.get().lend(ino, accept).map(drop)
     }
 

@@ -8,6 +8,8 @@ use crate::replication::ReplicationError;
 use crate::store::StoreError;
 use crate::types::Ino;
 
+pub(crate) type Result<T, E = VfsError> = std::result::Result<T, E>;
+
 /// A Linux errno value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Errno(pub i32);

@@ -9,7 +9,7 @@ use super::cut::bursts::Bursts;
 use super::cut::delta::Deltas;
 use super::cut::restore_point::PointMaker;
 use super::cut::seal::Cuts;
-use super::error::VfsError;
+use super::error::{Result, VfsError};
 use super::handle::HandleId;
 use super::ops::attr::Attributes;
 use super::ops::dir::Directories;
@@ -71,7 +71,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Fails if the metadata or the store cannot be accessed.
-    pub fn open(parts: VfsParts) -> Result<Arc<Self>, VfsError> {
+    pub fn open(parts: VfsParts) -> Result<Arc<Self>> {
         let shared = Shared::new(parts);
         let base = Base::new(&shared);
         let write = WritePath::new(&shared, &base);
@@ -167,7 +167,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Fails if pending changes cannot be committed or the metadata cannot be read.
-    pub fn info(self: &Arc<Self>, ino: Ino) -> Result<FileInfo, VfsError> {
+    pub fn info(self: &Arc<Self>, ino: Ino) -> Result<FileInfo> {
         let link = self.link_of(ino)?;
         let inode = self.base.inodes.record(ino)?;
         let content = match &inode.content {
@@ -184,11 +184,7 @@ impl Vfs {
     /// # Errors
     /// Fails if a commit fails, or with `BelowLevel` if a level is not reached and the policy says
     /// to fail.
-    pub fn sync(
-        &self,
-        ino: Ino,
-        progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<WriteResult, VfsError> {
+    pub fn sync(&self, ino: Ino, progress: &mut dyn FnMut(u64, u64)) -> Result<WriteResult> {
         self.syncs.sync_with(ino, Patience::FromStart, progress)
     }
 
@@ -217,7 +213,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Fails if the final commit or metadata flush fails.
-    pub fn close(&self) -> Result<(), VfsError> {
+    pub fn close(&self) -> Result<()> {
         if self.base.following.is_following() {
             self.retire();
             return self.write.flusher.persist();
@@ -272,7 +268,7 @@ impl Vfs {
         ino: Ino,
         rule: &str,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<u64, VfsError> {
+    ) -> Result<u64> {
         self.base.policies.set_rule(ino, rule)?;
         self.converge(ino, progress)
     }
@@ -282,7 +278,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Fails on a metadata error. A requested walk then continues in the background.
-    pub fn converge(&self, ino: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
+    pub fn converge(&self, ino: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
         let done =
             self.write.committer.commit_all().and_then(|()| self.base.policies.walk(ino, progress));
         done.inspect_err(|_| self.base.policies.resume_walks())
@@ -294,7 +290,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Fails if a commit fails, or with `EINVAL` if `ino` is itself a special file.
-    pub fn link_of(self: &Arc<Self>, ino: Ino) -> Result<Link, VfsError> {
+    pub fn link_of(self: &Arc<Self>, ino: Ino) -> Result<Link> {
         self.finish(self.cids.link_steps(ino))
     }
 
@@ -309,7 +305,7 @@ impl Vfs {
         from: (HandleId, u64),
         to: (HandleId, u64),
         len: u64,
-    ) -> Result<u64, VfsError> {
+    ) -> Result<u64> {
         self.finish(self.files.copy_steps(from, to, len))
     }
 
@@ -319,7 +315,7 @@ impl Vfs {
     /// # Errors
     /// `ENOSPC` or `EIO` if the commit fails. `EIO` if the durability level is not reached and the
     /// policy says to fail.
-    pub fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), VfsError> {
+    pub fn flush(self: &Arc<Self>, id: HandleId) -> Result<()> {
         self.finish(self.syncs.flush_steps(id))
     }
 
@@ -328,7 +324,7 @@ impl Vfs {
     ///
     /// # Errors
     /// `ENOSPC` or `EIO`. The failure of an earlier commit is reported once.
-    pub fn fsync(self: &Arc<Self>, id: HandleId) -> Result<(), VfsError> {
+    pub fn fsync(self: &Arc<Self>, id: HandleId) -> Result<()> {
         self.finish(self.syncs.fsync_steps(id))
     }
 
@@ -337,7 +333,7 @@ impl Vfs {
     /// # Errors
     /// Fails if the metadata cannot be flushed, or with `EIO` if the durability level is not
     /// reached and the policy says to fail.
-    pub fn sync_directory(self: &Arc<Self>, ino: Ino) -> Result<(), VfsError> {
+    pub fn sync_directory(self: &Arc<Self>, ino: Ino) -> Result<()> {
         self.finish(self.syncs.sync_directory_steps(ino))
     }
 
@@ -349,8 +345,8 @@ impl Vfs {
     /// Runs the steps to completion, blocking the current thread.
     pub(crate) fn finish<T>(
         &self,
-        mut step: impl FnMut() -> Result<Step<T, VfsError>, VfsError>,
-    ) -> Result<T, VfsError> {
+        mut step: impl FnMut() -> Result<Step<T, VfsError>>,
+    ) -> Result<T> {
         loop {
             match step()? {
                 Step::Done(value) => return Ok(value),
@@ -364,7 +360,7 @@ impl Vfs {
     ///
     /// # Errors
     /// `NoAttribute` (`ENODATA`) if there is no such attribute.
-    pub fn get_xattr(self: &Arc<Self>, ino: Ino, name: &[u8]) -> Result<Vec<u8>, VfsError> {
+    pub fn get_xattr(self: &Arc<Self>, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         if name.starts_with(VIRTUAL_PREFIX) {
             return self.finish(self.xattrs.get_xattr_steps(ino, name));
         }

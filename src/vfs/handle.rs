@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::RwLock;
 
 use super::cache::pending_reads::ReadThrottle;
-use super::error::VfsError;
+use super::error::Result;
 use super::node::Node;
 use super::read::readahead::Readahead;
 use crate::store::RetainedBlocks;
@@ -92,7 +92,7 @@ impl Handle {
     }
 
     /// Returns the failure of an earlier commit if it has not been reported to this handle yet.
-    pub fn deliver(&self) -> Result<(), VfsError> {
+    pub fn deliver(&self) -> Result<()> {
         if self.is_revoked {
             return Err(rustix::io::Errno::ROFS.into());
         }
@@ -116,7 +116,7 @@ pub(crate) struct HandleTable {
 }
 
 impl HandleTable {
-    pub fn get(&self, id: HandleId) -> Result<Arc<Handle>, VfsError> {
+    pub fn get(&self, id: HandleId) -> Result<Arc<Handle>> {
         self.open.read().get(&id).cloned().ok_or_else(|| rustix::io::Errno::BADF.into())
     }
 
@@ -139,7 +139,7 @@ impl HandleTable {
     }
 
     /// Reopens the handles of `old` under the same numbers.
-    pub fn take_over(&self, old: &Self, reopen: impl Fn(&Handle) -> Result<Handle, VfsError>) {
+    pub fn take_over(&self, old: &Self, reopen: impl Fn(&Handle) -> Result<Handle>) {
         let last_id = old.last_id.load(Ordering::Relaxed) + HANDLE_GAP;
         self.last_id.fetch_max(last_id, Ordering::Relaxed);
         let handles = old.open.read().clone();

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use rustix::io::Errno;
 
 use super::caller::Caller;
-use super::error::VfsError;
+use super::error::{Result, VfsError};
 use super::handle::{HandleId, OpenOptions};
 use super::ops::attr::{SetAttr, StatFs};
 use super::ops::dir::DirEntry;
@@ -21,14 +21,14 @@ use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::runtime::Step;
 use crate::types::{Ino, InvalidName, Name};
 
-pub(crate) type StepResult<T> = Result<Step<T, VfsError>, VfsError>;
+pub(crate) type StepResult<T> = Result<Step<T, VfsError>>;
 /// Continues a request. It blocks only on local resources, and holds no lock between calls.
 pub(crate) type Steps<T> = Box<dyn FnMut() -> StepResult<T> + Send>;
 
 pub(crate) enum Response<T> {
-    Ready(Result<T, VfsError>),
+    Ready(Result<T>),
     /// The steps follow when the future has resolved.
-    Waiting(BoxFuture<'static, Result<(), VfsError>>, Steps<T>),
+    Waiting(BoxFuture<'static, Result<()>>, Steps<T>),
     /// Nothing has been done yet, because the first step may block for long.
     Blocking(Steps<T>),
 }
@@ -96,7 +96,7 @@ pub(crate) struct WriteMode {
     pub revokes_privileges: bool,
 }
 
-pub(crate) fn parse_name(name: &[u8]) -> Result<Name, VfsError> {
+pub(crate) fn parse_name(name: &[u8]) -> Result<Name> {
     Name::new(name).map_err(|error| match error {
         InvalidName::TooLong => Errno::NAMETOOLONG.into(),
         InvalidName::Malformed => Errno::INVAL.into(),
@@ -145,22 +145,13 @@ pub(crate) trait Operations: Send + Sync {
         mode: RenameMode,
     ) -> Response<()>;
     /// Passes the entries after `cookie` to `is_full` until it returns true. Blocks meanwhile.
-    fn list(
-        &self,
-        ino: Ino,
-        cookie: u64,
-        is_full: &mut dyn FnMut(DirEntry) -> bool,
-    ) -> Result<(), VfsError>;
+    fn list(&self, ino: Ino, cookie: u64, is_full: &mut dyn FnMut(DirEntry) -> bool) -> Result<()>;
     /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable, which
     /// the next lookup reports. `.` and `..` get no reference.
     fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry>;
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened>;
     /// Passes `accept` a local file with the same bytes, if there is one that cannot change.
-    fn lend(
-        &self,
-        ino: Ino,
-        accept: &mut dyn FnMut(&File) -> io::Result<()>,
-    ) -> Result<(), VfsError>;
+    fn lend(&self, ino: Ino, accept: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()>;
     fn read(&self, at: Position, len: usize) -> Response<Bytes>;
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()>;
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()>;

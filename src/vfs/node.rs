@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use super::error::{Errno, VfsError};
+use super::error::{Errno, Result, VfsError};
 use super::journal::dirty_ranges::DirtyRanges;
 use super::write::leaf_hashes::LeafHashes;
 use super::write::pending::Pending;
@@ -101,7 +101,7 @@ impl Failures {
 
     /// Returns the last failure if the handle that owns `seen` has not seen it. Without a handle,
     /// returns it if it was never reported.
-    pub fn deliver(&mut self, seen: Option<&AtomicU64>) -> Result<(), VfsError> {
+    pub fn deliver(&mut self, seen: Option<&AtomicU64>) -> Result<()> {
         let is_new = match seen {
             Some(seen) => seen.swap(self.count, Ordering::AcqRel) < self.count,
             None => self.is_unreported(),
@@ -203,8 +203,8 @@ impl NodeTable {
     pub fn get_or_load(
         &self,
         ino: Ino,
-        load: impl FnOnce() -> Result<InodeRecord, VfsError>,
-    ) -> Result<Arc<Node>, VfsError> {
+        load: impl FnOnce() -> Result<InodeRecord>,
+    ) -> Result<Arc<Node>> {
         if let Some(node) = self.get(ino) {
             return Ok(node);
         }

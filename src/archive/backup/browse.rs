@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Progress;
-use super::error::{BackupError, catch_damage};
+use super::error::{BackupError, Result, catch_damage};
 use super::heads::Head;
 use super::index::Index;
 use super::lock::Lock;
@@ -138,7 +138,7 @@ impl Walk {
         Visit::Entry(name, entry)
     }
 
-    pub fn step(&mut self, browser: &mut Browser<'_>) -> Result<Option<Visit>, BackupError> {
+    pub fn step(&mut self, browser: &mut Browser<'_>) -> Result<Option<Visit>> {
         if let Some(top) = self.top.take() {
             return Ok(Some(self.visit(None, top)));
         }
@@ -171,13 +171,13 @@ pub(crate) struct Browser<'t> {
 }
 
 impl<'t> Browser<'t> {
-    pub fn open(target: &'t Repository) -> Result<Self, BackupError> {
+    pub fn open(target: &'t Repository) -> Result<Self> {
         let lock = Lock::for_reading(target.store.as_ref())?;
         Ok(Self { reader: Reader::new(target, Index::load(target, None, false)?)?, _lock: lock })
     }
 
     /// Returns the entry at a path, which has no leading or trailing slash.
-    pub fn find(&mut self, manifest: &Manifest, path: &[u8]) -> Result<Entry, BackupError> {
+    pub fn find(&mut self, manifest: &Manifest, path: &[u8]) -> Result<Entry> {
         let mut entry = manifest.root.clone();
         for wanted in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             let missing = || {
@@ -204,7 +204,7 @@ impl<'t> Browser<'t> {
         (path, directory): (&[u8], &Entry),
         after: &[u8],
         limit: usize,
-    ) -> Result<Vec<BackupFile>, BackupError> {
+    ) -> Result<Vec<BackupFile>> {
         let (mut listing, mut page) = (self.reader.listing(directory)?, Vec::new());
         while page.len() < limit
             && let Some((name, entry)) = listing.next_entry()?
@@ -221,9 +221,9 @@ impl<'t> Browser<'t> {
     pub fn read_blocks(
         &mut self,
         top: &Entry,
-        sink: &mut dyn FnMut(Block) -> Result<(), BackupError>,
+        sink: &mut dyn FnMut(Block) -> Result<()>,
         progress: Progress<'_>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<()> {
         self.reader.index.db.execute_batch(
             "CREATE TABLE wanted (cid BLOB PRIMARY KEY) WITHOUT ROWID;
              CREATE INDEX blocks_by_part ON blocks (part);",

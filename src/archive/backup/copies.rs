@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 
-use super::error::{BackupError, catch_damage};
+use super::error::{BackupError, Result, catch_damage};
 use super::index::DAMAGED;
 use super::repository::stem;
 use super::store::Store;
@@ -39,38 +39,35 @@ impl<'s> Duplicated<'s> {
         [self.marker, self.spare, self.name]
     }
 
-    fn put_spare(&self, data: &[u8]) -> Result<(), BackupError> {
+    fn put_spare(&self, data: &[u8]) -> Result<()> {
         self.store.put(&self.spare, &[self.spare.as_bytes(), b"\n", data].concat())
     }
 
     /// Stores both copies. Returns their size.
-    pub fn put(&self, data: &[u8]) -> Result<u64, BackupError> {
+    pub fn put(&self, data: &[u8]) -> Result<u64> {
         self.store.put(&self.name, data)?;
         self.put_spare(data)?;
         Ok((2 * data.len() + self.spare.len() + 1) as u64)
     }
 
-    fn read_all(file: File) -> Result<Vec<u8>, BackupError> {
+    fn read_all(file: File) -> Result<Vec<u8>> {
         let mut data = Vec::new();
         let read = file.take(MAX_BYTES).read_to_end(&mut data);
         read.map(|_| data).map_err(|error| BackupError::Damaged(error.to_string()))
     }
 
-    pub fn original(&self) -> Result<Vec<u8>, BackupError> {
+    pub fn original(&self) -> Result<Vec<u8>> {
         Self::read_all(self.store.get(&self.name)?)
     }
 
-    pub fn spare(&self) -> Result<Vec<u8>, BackupError> {
+    pub fn spare(&self) -> Result<Vec<u8>> {
         let mut file = self.store.get(&self.spare)?;
         file.seek(SeekFrom::Start(self.spare.len() as u64 + 1))?;
         Self::read_all(file)
     }
 
     /// Decodes the original or, if that is damaged, the spare copy. The damage is then remembered.
-    pub fn read<T>(
-        &self,
-        decode: impl Fn(Vec<u8>) -> Result<T, BackupError>,
-    ) -> Result<T, BackupError> {
+    pub fn read<T>(&self, decode: impl Fn(Vec<u8>) -> Result<T>) -> Result<T> {
         let reason = match catch_damage(self.original().and_then(&decode))? {
             Ok(value) => return Ok(value),
             Err(reason) => reason,
@@ -83,10 +80,7 @@ impl<'s> Duplicated<'s> {
 
     /// Returns the data of the sound copy, and whether the other one is the original, if exactly one
     /// is sound.
-    pub fn check(
-        &self,
-        is_sound: impl Fn(&[u8]) -> bool,
-    ) -> Result<Option<(Vec<u8>, bool)>, BackupError> {
+    pub fn check(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<Option<(Vec<u8>, bool)>> {
         let sound =
             |read| catch_damage(read).map(|data| data.ok().filter(|data: &Vec<u8>| is_sound(data)));
         Ok(match (sound(self.original())?, sound(self.spare())?) {
@@ -97,7 +91,7 @@ impl<'s> Duplicated<'s> {
     }
 
     /// Replaces a missing or damaged copy by the other. Returns whether there was one.
-    pub fn repair(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<bool, BackupError> {
+    pub fn repair(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<bool> {
         let Some((data, is_original)) = self.check(is_sound)? else { return Ok(false) };
         // A content-addressed store would keep a damaged block that it believes it has.
         self.store.delete(std::slice::from_ref(if is_original {

@@ -11,7 +11,7 @@ use tempfile::SpooledTempFile;
 
 use super::Progress;
 use super::codec::Compression;
-use super::error::BackupError;
+use super::error::{BackupError, Result};
 use super::index::{Index, PartKind};
 use super::lock::Lock;
 use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
@@ -73,7 +73,7 @@ pub(crate) struct Source<'s> {
     /// A directory for the indexes of a target that cannot be decrypted here.
     pub cache: &'s Path,
     /// Takes a cut, and returns its view and time.
-    pub freeze: &'s dyn Fn() -> Result<(TreeView<'s>, Timestamp), BackupError>,
+    pub freeze: &'s dyn Fn() -> Result<(TreeView<'s>, Timestamp)>,
     /// Returns a verified block.
     pub load: &'s mut Load<'s>,
     /// Announces a block, with its length, that will be loaded soon.
@@ -123,7 +123,7 @@ struct PendingFile {
 }
 
 impl PendingFile {
-    fn write(out: &mut impl Write, path: &[u8], root: &Cid, size: u64) -> Result<(), BackupError> {
+    fn write(out: &mut impl Write, path: &[u8], root: &Cid, size: u64) -> Result<()> {
         let path = String::from_utf8_lossy(path).into_owned();
         write_line(out, &Self { path, cid: cid::text(root), size })
     }
@@ -150,13 +150,13 @@ struct Blocks<'t> {
 
 impl Blocks<'_> {
     /// Returns whether the target or this backup already has a sound copy of a block.
-    fn has(&self, id: &Cid) -> Result<bool, BackupError> {
+    fn has(&self, id: &Cid) -> Result<bool> {
         let is_sound = |number: &usize| !self.index.parts[*number].suspect;
         Ok((!self.full && self.index.holders(id)?.iter().any(is_sound))
             || self.index.has_seen(id)?)
     }
 
-    fn add_to_tree(&mut self, block: Block) -> Result<(), BackupError> {
+    fn add_to_tree(&mut self, block: Block) -> Result<()> {
         let holders = if self.full { Vec::new() } else { self.index.holders(&block.cid)? };
         let sound = holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
         if sound < self.trees.len() && self.index.see(&block.cid)? {
@@ -174,12 +174,7 @@ struct Exclusions {
 
 impl Exclusions {
     /// Returns whether only the tag of a directory is backed up. An unreadable tag marks nothing.
-    fn is_cache(
-        &self,
-        view: &TreeView<'_>,
-        directory: Ino,
-        load: &mut Load<'_>,
-    ) -> Result<bool, BackupError> {
+    fn is_cache(&self, view: &TreeView<'_>, directory: Ino, load: &mut Load<'_>) -> Result<bool> {
         let Some(name) = self.caches.then(|| Name::new(CACHE_TAG).ok()).flatten() else {
             return Ok(false);
         };
@@ -215,7 +210,7 @@ impl Frame {
         Self { ino, path, entry, is_cache, after: None, page, links: Vec::new(), listing }
     }
 
-    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>, BackupError> {
+    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
         if self.page.len() == 0 {
             self.page = view.entries_after(self.ino, self.after.as_ref())?.into_iter();
             if let Some((last, _)) = self.page.as_slice().last() {
@@ -225,7 +220,7 @@ impl Frame {
         Ok(self.page.next())
     }
 
-    fn add(&mut self, entry: &Entry, link: Option<Link>) -> Result<(), BackupError> {
+    fn add(&mut self, entry: &Entry, link: Option<Link>) -> Result<()> {
         self.links.extend(link.map(|link| DirectoryEntry { name: entry.name.clone(), link }));
         let mut line = Vec::new();
         write_line(&mut line, entry)?;
@@ -240,11 +235,7 @@ impl Frame {
     }
 
     /// Stores the directory's node and listing. Returns its entry and the links to both.
-    fn finish(
-        self,
-        profile: &Profile,
-        blocks: &mut Blocks<'_>,
-    ) -> Result<(Entry, [Link; 2]), BackupError> {
+    fn finish(self, profile: &Profile, blocks: &mut Blocks<'_>) -> Result<(Entry, [Link; 2])> {
         let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
         let is_small = listing.stream_position()? <= LISTING_IN_MEMORY as u64;
         listing.rewind()?;
@@ -264,7 +255,7 @@ impl Frame {
     }
 }
 
-fn write_line(out: &mut impl Write, record: &impl Serialize) -> Result<(), BackupError> {
+fn write_line(out: &mut impl Write, record: &impl Serialize) -> Result<()> {
     serde_json::to_writer(&mut *out, record)?;
     Ok(out.write_all(b"\n")?)
 }
@@ -276,7 +267,7 @@ fn describe(
     ino: Ino,
     inode: &InodeRecord,
     is_bare: bool,
-) -> Result<Entry, BackupError> {
+) -> Result<Entry> {
     let is_directory = inode.kind == FileKind::Directory;
     let xattrs = if inode.has_xattrs && !is_bare { view.xattrs(ino)? } else { Vec::new() };
     Ok(Entry {
@@ -318,7 +309,7 @@ fn store_small_node(
     blocks: &mut Blocks<'_>,
     inode: &InodeRecord,
     path: &[u8],
-) -> Result<Option<Link>, BackupError> {
+) -> Result<Option<Link>> {
     let (link, data) = match inode.kind {
         FileKind::File if inode.size > 0 => {
             return Err(BackupError::Damaged(format!(
@@ -344,7 +335,7 @@ fn store_tree(
     blocks: &mut Blocks<'_>,
     pending: &mut impl Write,
     progress: Progress<'_>,
-) -> Result<Tree, BackupError> {
+) -> Result<Tree> {
     let patterns = Patterns::parse(options.exclude.iter().map(String::as_str))?;
     let exclusions = Exclusions { patterns, caches: options.exclude_caches };
     let mut excluded = 0;
@@ -466,7 +457,7 @@ struct NewLeaves<'a, 's, 't, R> {
 
 impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
     /// Visits one block and adds it to `batch` if it is a new leaf. Returns false at the end.
-    fn step(&mut self, batch: &mut Vec<Block>) -> Result<bool, BackupError> {
+    fn step(&mut self, batch: &mut Vec<Block>) -> Result<bool> {
         let Some((id, size)) = self.stack.pop() else {
             let Some(line) = self.pending.next() else { return Ok(false) };
             let file: PendingFile = serde_json::from_str(&line?)?;
@@ -512,7 +503,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
 
     /// Returns whether a block can be skipped without loading it. An interior node is always
     /// entered, because the part that held its leaves may have been lost.
-    fn is_stored_leaf(&self, id: &Cid) -> Result<bool, BackupError> {
+    fn is_stored_leaf(&self, id: &Cid) -> Result<bool> {
         if id.codec() == cid::RAW {
             return self.blocks.has(id);
         }
@@ -521,7 +512,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         Ok(!self.blocks.full && self.blocks.index.holders(id)?.iter().any(has_leaf))
     }
 
-    fn announce(&self, position: usize) -> Result<(), BackupError> {
+    fn announce(&self, position: usize) -> Result<()> {
         let (id, size) = &self.stack[position];
         if *size <= Block::MAX_LEN as u64 && !self.is_stored_leaf(id)? {
             (self.source.prefetch)(id, *size);
@@ -557,7 +548,7 @@ pub(crate) fn create(
     mut source: Source<'_>,
     options: &Options,
     progress: Progress<'_>,
-) -> Result<Created, BackupError> {
+) -> Result<Created> {
     let lock = Lock::shared_when_free(target.store.as_ref(), progress)?;
     target.repair_config(true)?;
     target.repair_heads(None)?;

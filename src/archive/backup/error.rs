@@ -8,6 +8,8 @@ use crate::content::ContentError;
 use crate::metadata::MetadataError;
 use crate::types::printable;
 
+pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
+
 /// An error in creating, reading or pruning backups.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {

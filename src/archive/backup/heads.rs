@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::codec::Compression;
 use super::copies::{Duplicated, SPARE};
-use super::error::{BackupError, catch_damage};
+use super::error::{BackupError, Result, catch_damage};
 use super::index::{DAMAGED, HEADS};
 use super::lock::Lock;
 use super::manifest::Manifest;
@@ -44,7 +44,7 @@ impl Repository {
         manifest: &Manifest,
         [files, listing]: [Link; 2],
         compression: Compression,
-    ) -> Result<u64, BackupError> {
+    ) -> Result<u64> {
         let json = Block::raw(serde_json::to_vec_pretty(manifest)?.into());
         if json.data.len() > Block::MAX_LEN {
             let text = "the top directory has too many extended attributes for a manifest";
@@ -80,7 +80,7 @@ impl Repository {
 
     /// Returns the name of each head of which there is a copy, one per backup. A file that only
     /// resembles a head is included, so that it is reported as damaged instead of being overlooked.
-    pub(super) fn head_objects(&self) -> Result<Vec<String>, BackupError> {
+    pub(super) fn head_objects(&self) -> Result<Vec<String>> {
         let mut names = [self.store.list(HEADS)?, self.store.list(SPARE)?].concat();
         names.retain(|name| name.contains(".car"));
         names.sort_by_key(|name| is_object(name, "car"));
@@ -89,11 +89,11 @@ impl Repository {
         Ok(by_id.into_values().collect())
     }
 
-    fn read_head(&self, object: &str) -> Result<Manifest, BackupError> {
+    fn read_head(&self, object: &str) -> Result<Manifest> {
         self.head_object(object).read(|stored| self.decode_head(object, stored))
     }
 
-    fn decode_head(&self, object: &str, stored: Vec<u8>) -> Result<Manifest, BackupError> {
+    fn decode_head(&self, object: &str, stored: Vec<u8>) -> Result<Manifest> {
         let invalid = || BackupError::Damaged("the archive is not the head of this backup".into());
         let mut blocks: HashMap<Cid, Bytes> = HashMap::new();
         let roots = read_archive(self.decoder(Cursor::new(stored), object)?, &mut |block| {
@@ -111,7 +111,7 @@ impl Repository {
     }
 
     /// Returns all backups, oldest first. Those with an unreadable head come before the rest.
-    pub fn heads(&self) -> Result<Vec<Head>, BackupError> {
+    pub fn heads(&self) -> Result<Vec<Head>> {
         let holds = self.store.list(HOLDS)?;
         let mut heads = Vec::new();
         for object in self.head_objects()? {
@@ -124,7 +124,7 @@ impl Repository {
     }
 
     /// Returns whether a backup exists and, if the keys can tell, has an intact head.
-    pub(super) fn has_head(&self, id: &str) -> Result<bool, BackupError> {
+    pub(super) fn has_head(&self, id: &str) -> Result<bool> {
         let Some(object) = self.head_objects()?.into_iter().find(|name| stem(name) == id) else {
             return Ok(false);
         };
@@ -132,7 +132,7 @@ impl Repository {
     }
 
     /// Returns the backup with this ID, or the newest at or before this time, or else the newest.
-    pub fn select(&self, at: Option<&str>) -> Result<Manifest, BackupError> {
+    pub fn select(&self, at: Option<&str>) -> Result<Manifest> {
         let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
             return self.newest(None);
         };
@@ -150,7 +150,7 @@ impl Repository {
     }
 
     /// Returns the backup with this id.
-    pub fn head(&self, id: &str) -> Result<Head, BackupError> {
+    pub fn head(&self, id: &str) -> Result<Head> {
         self.heads()?.into_iter().find(|head| head.id == id).ok_or_else(|| {
             BackupError::NotFound(format!(
                 "{} has no backup `{}`\nhint: `cairn backup ls` lists them",
@@ -161,7 +161,7 @@ impl Repository {
     }
 
     /// Returns every backup, oldest first. Fails if a damaged one could be the newest.
-    fn manifests(&self) -> Result<Vec<Manifest>, BackupError> {
+    fn manifests(&self) -> Result<Vec<Manifest>> {
         let manifest = |head: Head| {
             head.manifest.map_err(|reason| {
                 let id = printable(&head.id);
@@ -175,7 +175,7 @@ impl Repository {
     }
 
     /// Returns the newest backup of each directory.
-    pub fn newest_of_each(&self) -> Result<Vec<Manifest>, BackupError> {
+    pub fn newest_of_each(&self) -> Result<Vec<Manifest>> {
         let manifests = self.manifests()?;
         let newest: BTreeMap<_, _> = manifests.iter().map(|one| (one.source(), one)).collect();
         Ok(newest.into_values().cloned().collect())
@@ -183,7 +183,7 @@ impl Repository {
 
     /// Returns the newest backup, or the newest that is not later than `time`. Fails if the choice
     /// could be a backup of the wrong directory, or hide a newer one that is damaged.
-    pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest, BackupError> {
+    pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest> {
         let hint = CHOOSE_ONE;
         let manifests = self.manifests()?;
         if manifests.windows(2).any(|pair| pair[0].source() != pair[1].source()) {
@@ -210,14 +210,14 @@ impl Repository {
     }
 
     /// Protects a backup from `prune` and `rm`, or ends that protection.
-    pub fn set_hold(&self, id: &str, held: bool) -> Result<(), BackupError> {
+    pub fn set_hold(&self, id: &str, held: bool) -> Result<()> {
         let _lock = Lock::shared(self.store.as_ref())?;
         let name = format!("{HOLDS}/{}", self.head(id)?.id);
         if held { self.store.put_marker(&name) } else { self.store.delete(&[name]) }
     }
 
     /// Removes one backup. Its blocks stay until the next prune.
-    pub fn remove(&self, id: &str) -> Result<(), BackupError> {
+    pub fn remove(&self, id: &str) -> Result<()> {
         let _lock = Lock::exclusive(self.store.as_ref())?;
         let head = self.head(id)?;
         if head.held {
@@ -232,21 +232,21 @@ impl Repository {
         self.delete_heads(&[&head])
     }
 
-    pub(super) fn delete_heads(&self, heads: &[&Head]) -> Result<(), BackupError> {
+    pub(super) fn delete_heads(&self, heads: &[&Head]) -> Result<()> {
         let names: Vec<_> =
             heads.iter().flat_map(|head| self.head_object(&head.object).into_names()).collect();
         self.store.delete(&names)
     }
 
     /// Returns whether the target has no head, although none was removed on purpose.
-    pub(super) fn has_lost_its_heads(&self) -> Result<bool, BackupError> {
+    pub(super) fn has_lost_its_heads(&self) -> Result<bool> {
         Ok(self.head_objects()?.is_empty()
             && !self.store.list(MARKERS)?.iter().any(|name| name == EMPTIED))
     }
 
     /// Gives heads two sound copies: those that lack one or are marked as damaged, and those of
     /// `checked`. Returns the number of copies that it wrote. Needs a lock.
-    pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64, BackupError> {
+    pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64> {
         let originals = self.store.list(HEADS)?;
         let spares = self.store.list(SPARE)?;
         let marked = self.store.list(DAMAGED)?;

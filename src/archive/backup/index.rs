@@ -11,7 +11,7 @@ use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
 use super::codec::{Compression, age_header};
-use super::error::{BackupError, catch_damage};
+use super::error::{BackupError, Result, catch_damage};
 use super::repository::{Repository, is_object, stem};
 use crate::types::macros::named_enum;
 use crate::types::{Cid, cid};
@@ -64,7 +64,7 @@ pub(super) struct PartIndex {
 
 impl PartIndex {
     /// Stores the index, with a plain copy in `cache`. Returns its stored size.
-    pub fn save(&self, target: &Repository, cache: Option<&Path>) -> Result<u64, BackupError> {
+    pub fn save(&self, target: &Repository, cache: Option<&Path>) -> Result<u64> {
         let json = serde_json::to_vec(self)?;
         if let Some(cache) = cache {
             let path = cache.join(stem(&self.part));
@@ -74,7 +74,7 @@ impl PartIndex {
         target.put(&index_name(target, &self.part), Compression::Zstd, &json)
     }
 
-    pub fn parse(input: impl Read, part: &str) -> Result<Self, BackupError> {
+    pub fn parse(input: impl Read, part: &str) -> Result<Self> {
         let mut json = Vec::new();
         let read = input.take(MAX_INDEX_BYTES).read_to_end(&mut json);
         read.map_err(|error| BackupError::Damaged(error.to_string()))?;
@@ -85,7 +85,7 @@ impl PartIndex {
         Ok(index)
     }
 
-    pub fn stored(target: &Repository, part: &str) -> Result<Self, BackupError> {
+    pub fn stored(target: &Repository, part: &str) -> Result<Self> {
         Self::parse(target.reader(&index_name(target, part))?, part)
     }
 
@@ -96,7 +96,7 @@ impl PartIndex {
     }
 
     /// Rebuilds the index from the part. Also returns the part's damage, if any.
-    fn scan(target: &Repository, part: &str) -> Result<(Self, Option<String>), BackupError> {
+    fn scan(target: &Repository, part: &str) -> Result<(Self, Option<String>)> {
         let mut blocks = Vec::new();
         let read = target.read_part(part, &mut |block| {
             if blocks.len() == MAX_PART_BLOCKS {
@@ -163,11 +163,7 @@ pub(super) struct Index {
 impl Index {
     /// Loads the index of every part. A missing or damaged one is rebuilt from its part, and stored
     /// if `repair` is set. `cache` replaces the stored indexes if they cannot be decrypted.
-    pub fn load(
-        target: &Repository,
-        cache: Option<&Path>,
-        repair: bool,
-    ) -> Result<Self, BackupError> {
+    pub fn load(target: &Repository, cache: Option<&Path>, repair: bool) -> Result<Self> {
         let db = Connection::open("")?;
         // Otherwise SQLite compiles a statement again for each value that is bound to it.
         db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
@@ -208,7 +204,7 @@ impl Index {
         number: usize,
         cache: Option<&Path>,
         repair: bool,
-    ) -> Result<Option<PartIndex>, BackupError> {
+    ) -> Result<Option<PartIndex>> {
         let part = &mut self.parts[number];
         if !target.can_read() {
             return Ok(cache.and_then(|cache| PartIndex::cached(cache, &part.name)));
@@ -232,7 +228,7 @@ impl Index {
         }
     }
 
-    fn insert(&mut self, number: usize, index: &PartIndex) -> Result<(), BackupError> {
+    fn insert(&mut self, number: usize, index: &PartIndex) -> Result<()> {
         self.parts[number].blocks = index.blocks.len() as u64;
         let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO blocks VALUES (?, ?, ?)")?;
         for (text, len) in &index.blocks {
@@ -245,7 +241,7 @@ impl Index {
     }
 
     /// Returns the positions of the parts that hold a block, in order of preference.
-    pub fn holders(&self, id: &Cid) -> Result<Vec<usize>, BackupError> {
+    pub fn holders(&self, id: &Cid) -> Result<Vec<usize>> {
         let sql = "SELECT part FROM blocks WHERE cid = ? ORDER BY part";
         let mut select = self.db.prepare_cached(sql)?;
         let rows = select.query_map([cid::bytes(id)], |row| row.get::<_, u32>(0))?;
@@ -253,12 +249,12 @@ impl Index {
     }
 
     /// Adds a block to the set `seen`. Returns whether it is new there.
-    pub fn see(&self, id: &Cid) -> Result<bool, BackupError> {
+    pub fn see(&self, id: &Cid) -> Result<bool> {
         let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO seen VALUES (?)")?;
         Ok(insert.execute([cid::bytes(id)])? == 1)
     }
 
-    pub fn has_seen(&self, id: &Cid) -> Result<bool, BackupError> {
+    pub fn has_seen(&self, id: &Cid) -> Result<bool> {
         Ok(self.db.prepare_cached("SELECT 1 FROM seen WHERE cid = ?")?.exists([cid::bytes(id)])?)
     }
 }

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
 use super::Progress;
-use super::error::BackupError;
+use super::error::{BackupError, Result};
 use super::store::Store;
 use crate::types::{cid, hex};
 
@@ -53,16 +53,13 @@ fn is_stale(name: &str, pid: &str) -> bool {
 
 impl<'s> Lock<'s> {
     /// Takes the lock of a process that reads or adds objects.
-    pub fn shared(store: &'s dyn Store) -> Result<Self, BackupError> {
+    pub fn shared(store: &'s dyn Store) -> Result<Self> {
         Self::take(store, "shared")
     }
 
     /// Like [`Lock::shared`], but waits for a process on this machine, which is known to be alive.
     #[expect(clippy::disallowed_methods, reason = "nothing announces that a lock is released")]
-    pub fn shared_when_free(
-        store: &'s dyn Store,
-        progress: Progress<'_>,
-    ) -> Result<Self, BackupError> {
+    pub fn shared_when_free(store: &'s dyn Store, progress: Progress<'_>) -> Result<Self> {
         let own_machine = format!("exclusive-{}-", machine());
         for step in 0..WAIT_STEPS {
             let taken = Self::shared(store);
@@ -80,12 +77,12 @@ impl<'s> Lock<'s> {
     }
 
     /// Takes the lock of a process that deletes objects.
-    pub fn exclusive(store: &'s dyn Store) -> Result<Self, BackupError> {
+    pub fn exclusive(store: &'s dyn Store) -> Result<Self> {
         Self::take(store, "exclusive")
     }
 
     /// Takes a shared lock, or none if the target cannot be written, as on a read-only disk.
-    pub fn for_reading(store: &'s dyn Store) -> Result<Option<Self>, BackupError> {
+    pub fn for_reading(store: &'s dyn Store) -> Result<Option<Self>> {
         match Self::shared(store) {
             Err(busy @ BackupError::Busy(_)) => Err(busy),
             Err(error) => {
@@ -96,7 +93,7 @@ impl<'s> Lock<'s> {
         }
     }
 
-    fn take(store: &'s dyn Store, mode: &str) -> Result<Self, BackupError> {
+    fn take(store: &'s dyn Store, mode: &str) -> Result<Self> {
         let (machine, nonce) = (machine(), uuid::Uuid::new_v4().simple());
         let name = format!("{mode}-{machine}-{}-{nonce}", std::process::id());
         HELD.lock().insert(name.clone());
@@ -122,7 +119,7 @@ impl<'s> Lock<'s> {
     }
 
     /// Fails if the lock was removed, because another process may then have changed the target.
-    pub fn confirm(&self) -> Result<(), BackupError> {
+    pub fn confirm(&self) -> Result<()> {
         if self.store.list(FOLDER)?.contains(&self.name) {
             return Ok(());
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::BackupError;
+use super::error::{BackupError, Result};
 use crate::metadata::Origin;
 use crate::types::{Cid, FileKind, Timestamp, cid, printable};
 
@@ -104,16 +104,16 @@ impl Entry {
         }
     }
 
-    pub fn node_cid(&self) -> Result<Cid, BackupError> {
+    pub fn node_cid(&self) -> Result<Cid> {
         required_cid(self.cid.as_deref())
     }
 
-    pub(super) fn listing_cid(&self) -> Result<Cid, BackupError> {
+    pub(super) fn listing_cid(&self) -> Result<Cid> {
         required_cid(self.listing.as_deref())
     }
 }
 
-fn required_cid(text: Option<&str>) -> Result<Cid, BackupError> {
+fn required_cid(text: Option<&str>) -> Result<Cid> {
     text.and_then(cid::parse)
         .ok_or_else(|| BackupError::Damaged("an entry has no valid CID".into()))
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use data_encoding::BASE64;
 
 use super::codec::{Compression, Encoder, age_header};
-use super::error::BackupError;
+use super::error::Result;
 use super::index::{MAX_PART_BLOCKS, PARTS, PartIndex, PartKind};
 use super::repository::Repository;
 use crate::content::car::{encode_header, put_section, section_len};
@@ -74,7 +74,7 @@ impl<'t> PartWriter<'t> {
         Self { is_mirror, ..self }
     }
 
-    pub fn push(&mut self, block: &Block) -> Result<(), BackupError> {
+    pub fn push(&mut self, block: &Block) -> Result<()> {
         let len = section_len(&block.cid, block.data.len() as u64);
         if self.open.as_ref().is_some_and(|part| {
             part.bytes + len > self.limit || part.index.blocks.len() == MAX_PART_BLOCKS
@@ -94,7 +94,7 @@ impl<'t> PartWriter<'t> {
     }
 
     /// Starts a part. Its first block is the root that the CAR format requires.
-    fn begin(&self, first: &Block) -> Result<OpenPart, BackupError> {
+    fn begin(&self, first: &Block) -> Result<OpenPart> {
         let base = format!("{}-{}.car", uuid::Uuid::now_v7().simple(), self.kind.as_str());
         let part = self.target.object_name(&base, self.compression);
         let header = encode_header(&vec![first.cid; 1 + usize::from(self.is_mirror)])
@@ -105,7 +105,7 @@ impl<'t> PartWriter<'t> {
         Ok(OpenPart { out, index, bytes: header.len() as u64 })
     }
 
-    fn seal(&mut self) -> Result<(), BackupError> {
+    fn seal(&mut self) -> Result<()> {
         let Some(OpenPart { out, mut index, .. }) = self.open.take() else { return Ok(()) };
         let file = out.close()?;
         if self.target.is_encrypted() {
@@ -121,7 +121,7 @@ impl<'t> PartWriter<'t> {
     }
 
     /// Stores the last part.
-    pub fn finish(mut self) -> Result<Written, BackupError> {
+    pub fn finish(mut self) -> Result<Written> {
         self.seal()?;
         Ok(self.written)
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Progress;
 use super::check::Marker;
 use super::codec::Compression;
-use super::error::BackupError;
+use super::error::{BackupError, Result};
 use super::heads::Head;
 use super::index::{Index, PartKind};
 use super::lock::Lock;
@@ -137,7 +137,7 @@ impl Pruning<'_> {
     }
 
     /// Returns whether [`prune`] may remove a backup. Reads only the heads.
-    pub fn has_expired(&self, target: &Repository) -> Result<bool, BackupError> {
+    pub fn has_expired(&self, target: &Repository) -> Result<bool> {
         let decisions = self.decide(&with_manifests(&target.heads()?)?);
         Ok(decisions.iter().any(|decision| decision.kept_by.is_empty()))
     }
@@ -150,7 +150,7 @@ impl Pruning<'_> {
         backups: &[(&Head, &Manifest)],
         decisions: &mut [Decision],
         progress: Progress<'_>,
-    ) -> Result<bool, BackupError> {
+    ) -> Result<bool> {
         // Their lost blocks then leave the index.
         for number in 0..reader.index.parts.len() {
             if reader.index.parts[number].suspect {
@@ -190,7 +190,7 @@ fn unknown_references(id: &str, reason: &str) -> BackupError {
     ))
 }
 
-fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>, BackupError> {
+fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>> {
     let mut backups = Vec::new();
     for head in heads {
         let manifest = head.manifest.as_ref().map_err(|why| unknown_references(&head.id, why))?;
@@ -211,7 +211,7 @@ struct PartUse {
 
 /// Assigns each live block to its preferred holder in the table `keepers`, and a block of a tree to
 /// the next sound one too.
-fn assign_keepers(index: &Index) -> Result<Vec<PartUse>, BackupError> {
+fn assign_keepers(index: &Index) -> Result<Vec<PartUse>> {
     index.db.execute_batch("CREATE TABLE mirrors (part INTEGER PRIMARY KEY)")?;
     for (number, part) in index.parts.iter().enumerate() {
         if part.kind == PartKind::Tree && !part.suspect {
@@ -257,7 +257,7 @@ struct Sweep<'t> {
 
 impl Sweep<'_> {
     /// Returns whether every other part that keeps a live block of this one is whole.
-    fn has_sound_keepers(&mut self, number: usize) -> Result<bool, BackupError> {
+    fn has_sound_keepers(&mut self, number: usize) -> Result<bool> {
         let sql = "SELECT DISTINCT k.part FROM blocks b JOIN keepers k USING (cid)
                    WHERE b.part = ?1 AND k.part != ?1";
         let keepers: Vec<u32> = (self.reader.index.db.prepare_cached(sql)?)
@@ -276,7 +276,7 @@ impl Sweep<'_> {
     }
 
     /// Deletes the parts that were replaced.
-    fn delete_obsolete(&mut self, lock: &Lock<'_>) -> Result<(), BackupError> {
+    fn delete_obsolete(&mut self, lock: &Lock<'_>) -> Result<()> {
         lock.confirm()?;
         self.target.store.delete(&std::mem::take(&mut self.obsolete))?;
         self.target.store.reclaim()
@@ -288,7 +288,7 @@ impl Sweep<'_> {
         number: usize,
         used: PartUse,
         lock: &Lock<'_>,
-    ) -> Result<bool, BackupError> {
+    ) -> Result<bool> {
         let rewritten = match self.rewrite(number, used) {
             Err(error) if error.is_full() => {
                 self.delete_obsolete(lock).and_then(|()| self.rewrite(number, used))
@@ -306,7 +306,7 @@ impl Sweep<'_> {
 
     /// Copies the blocks that a part keeps into a new part. Returns false, and stores
     /// nothing, if any of them is damaged.
-    fn rewrite(&mut self, number: usize, used: PartUse) -> Result<bool, BackupError> {
+    fn rewrite(&mut self, number: usize, used: PartUse) -> Result<bool> {
         let part = &self.reader.index.parts[number];
         let compression = Compression::of_name(&part.name);
         // The new part is smaller than the old one, so the backup's `--split` still holds.
@@ -338,7 +338,7 @@ pub(crate) fn prune(
     pruning: &Pruning<'_>,
     dry_run: bool,
     progress: Progress<'_>,
-) -> Result<Pruned, BackupError> {
+) -> Result<Pruned> {
     let store = target.store.as_ref();
     let lock = if dry_run { Lock::for_reading(store)? } else { Some(Lock::exclusive(store)?) };
     let exclusive = lock.as_ref().filter(|_| !dry_run);

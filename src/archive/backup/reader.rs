@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rusqlite::{OptionalExtension, params};
 use tempfile::SpooledTempFile;
 
-use super::error::{BackupError, catch_damage};
+use super::error::{BackupError, Result, catch_damage};
 use super::index::{Index, PartKind};
 use super::manifest::Entry;
 use super::repository::Repository;
@@ -39,7 +39,7 @@ impl FileWalk {
 }
 
 /// Returns the file content that a leaf holds.
-pub(super) fn leaf_content(block: &Block) -> Result<Bytes, BackupError> {
+pub(super) fn leaf_content(block: &Block) -> Result<Bytes> {
     match parse_node(&block.cid, &block.data)? {
         Node::Raw(data) | Node::File { data, .. } => Ok(data),
         _ => Err(BackupError::Damaged(format!("block {} is not part of a file", block.cid))),
@@ -55,7 +55,7 @@ pub(super) struct Listing {
 impl Listing {
     /// Returns the next entry. Names must be valid and ascending, so that no entry can leave its
     /// directory or take the place of another.
-    pub fn next_entry(&mut self) -> Result<Option<(Name, Entry)>, BackupError> {
+    pub fn next_entry(&mut self) -> Result<Option<(Name, Entry)>> {
         let mut line = Vec::new();
         if self.lines.by_ref().take(MAX_ENTRY_BYTES).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
@@ -81,7 +81,7 @@ pub(super) struct Reader<'t> {
 }
 
 impl<'t> Reader<'t> {
-    pub fn new(target: &'t Repository, index: Index) -> Result<Self, BackupError> {
+    pub fn new(target: &'t Repository, index: Index) -> Result<Self> {
         index.db.execute_batch("CREATE TABLE nodes (cid BLOB PRIMARY KEY, data BLOB)")?;
         Ok(Self { target, index, loaded: HashSet::new(), damage: BTreeMap::new() })
     }
@@ -91,8 +91,8 @@ impl<'t> Reader<'t> {
     pub fn read_part(
         &mut self,
         number: usize,
-        visit: &mut dyn FnMut(&Index, Block) -> Result<(), BackupError>,
-    ) -> Result<bool, BackupError> {
+        visit: &mut dyn FnMut(&Index, Block) -> Result<()>,
+    ) -> Result<bool> {
         let (index, part) = (&self.index, &self.index.parts[number]);
         let mut intact = HashSet::new();
         let read = self.target.read_part(&part.name, &mut |block| {
@@ -119,7 +119,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Copies a part into the table `nodes`, unless it is there already.
-    pub fn load_part(&mut self, number: usize) -> Result<(), BackupError> {
+    pub fn load_part(&mut self, number: usize) -> Result<()> {
         if self.loaded.insert(number) {
             self.read_part(number, &mut |index, block| {
                 let mut insert =
@@ -132,7 +132,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Returns a block of a tree, from any part that has it intact.
-    pub fn block(&mut self, id: &Cid) -> Result<Bytes, BackupError> {
+    pub fn block(&mut self, id: &Cid) -> Result<Bytes> {
         if let Some(data) = inline_block(id) {
             return Ok(data);
         }
@@ -154,8 +154,8 @@ impl<'t> Reader<'t> {
         &mut self,
         root: Cid,
         size: u64,
-        visit: &mut dyn FnMut(&Index, Piece) -> Result<(), BackupError>,
-    ) -> Result<(), BackupError> {
+        visit: &mut dyn FnMut(&Index, Piece) -> Result<()>,
+    ) -> Result<()> {
         let mut walk = FileWalk::new(root, size);
         while let Some(piece) = self.next_piece(&mut walk)? {
             visit(&self.index, piece)?;
@@ -164,7 +164,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Returns the next block in the order of [`Reader::pieces`].
-    pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>, BackupError> {
+    pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>> {
         let Some((cid, offset, len, depth)) = walk.0.pop() else { return Ok(None) };
         let in_data_part = |number: &usize| self.index.parts[*number].kind == PartKind::Data;
         if inline_block(&cid).is_none()
@@ -189,7 +189,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Opens the listing of a directory, and adds its blocks to the set `seen`.
-    pub fn listing(&mut self, directory: &Entry) -> Result<Listing, BackupError> {
+    pub fn listing(&mut self, directory: &Entry) -> Result<Listing> {
         let mut text = tempfile::spooled_tempfile(LISTING_IN_MEMORY);
         let mut stack = vec![directory.listing_cid()?];
         while let Some(id) = stack.pop() {

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 pub(super) use self::archive_reader::read_archive;
 use super::codec::{self, Compression, Encoder};
 use super::copies::{Duplicated, SPARE};
-use super::error::{BackupError, catch_damage};
+use super::error::{BackupError, Result, catch_damage};
 use super::index::{HEADS, PARTS, PartIndex};
 use super::keys::{Credentials, Keys};
 use super::lock::{self, Lock};
@@ -53,13 +53,13 @@ struct Config {
 }
 
 impl Config {
-    fn encode(encryption: &Encryption) -> Result<Vec<u8>, BackupError> {
+    fn encode(encryption: &Encryption) -> Result<Vec<u8>> {
         let mut config = Self { format: FORMAT, encryption: encryption.clone(), checksum: None };
         config.checksum = Some(hex(&cid::sha256(&serde_json::to_vec(&config)?)[..8]));
         Ok(serde_json::to_vec_pretty(&config)?)
     }
 
-    fn decode(json: &[u8]) -> Result<Self, BackupError> {
+    fn decode(json: &[u8]) -> Result<Self> {
         let config: serde_json::Value = serde_json::from_slice(json)?;
         refuse_newer(&config)?;
         Ok(serde_json::from_value(config)?)
@@ -110,18 +110,14 @@ pub(super) fn is_object(name: &str, extension: &str) -> bool {
 }
 
 /// Returns whether the store has a copy of a file of the configuration.
-fn has_config(store: &dyn Store, name: &str) -> Result<bool, BackupError> {
+fn has_config(store: &dyn Store, name: &str) -> Result<bool> {
     let is_in = |folder| store.list(folder).map(|names| names.iter().any(|one| one == name));
     Ok(is_in(CONFIG_FOLDER)? || is_in(SPARE)?)
 }
 
 impl Repository {
     /// Opens a target, and checks that `credentials` are the ones that `access` needs.
-    pub fn open(
-        location: &Location,
-        credentials: &Credentials,
-        access: Access,
-    ) -> Result<Self, BackupError> {
+    pub fn open(location: &Location, credentials: &Credentials, access: Access) -> Result<Self> {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;
         let passphrase = credentials.parse_passphrase()?;
         let passphrase = passphrase.as_ref();
@@ -146,7 +142,7 @@ impl Repository {
     }
 
     /// Returns whether a target has been set up at `location`.
-    pub fn exists(location: &Location) -> Result<bool, BackupError> {
+    pub fn exists(location: &Location) -> Result<bool> {
         match location.open(false) {
             Err(BackupError::NotFound(_)) => Ok(false),
             store => {
@@ -157,7 +153,7 @@ impl Repository {
     }
 
     /// Returns how the target at `location` is encrypted, or `None` if there is none.
-    pub fn encryption_at(location: &Location) -> Result<Option<Encryption>, BackupError> {
+    pub fn encryption_at(location: &Location) -> Result<Option<Encryption>> {
         let target = match Self::without_keys(location, Access::Read) {
             Err(BackupError::NotFound(_)) => return Ok(None),
             target => target?,
@@ -165,7 +161,7 @@ impl Repository {
         target.stored_encryption(Access::Read)
     }
 
-    fn without_keys(location: &Location, access: Access) -> Result<Self, BackupError> {
+    fn without_keys(location: &Location, access: Access) -> Result<Self> {
         Ok(Self {
             store: location.open(access == Access::Write)?,
             location: location.clone(),
@@ -176,7 +172,7 @@ impl Repository {
     }
 
     /// Returns `None` if the target has not been set up.
-    fn stored_encryption(&self, access: Access) -> Result<Option<Encryption>, BackupError> {
+    fn stored_encryption(&self, access: Access) -> Result<Option<Encryption>> {
         if !has_config(self.store.as_ref(), CONFIG)? && self.head_objects()?.is_empty() {
             return Ok(None);
         }
@@ -186,7 +182,7 @@ impl Repository {
         }
     }
 
-    fn initialize(&mut self, passphrase: Option<&Passphrase>) -> Result<(), BackupError> {
+    fn initialize(&mut self, passphrase: Option<&Passphrase>) -> Result<()> {
         if passphrase.is_some() && self.keys.can_encrypt() {
             return Err(usage("give either a passphrase or age keys, not both".into()));
         }
@@ -213,7 +209,7 @@ impl Repository {
         Duplicated::new(self.store.as_ref(), CONFIG_FOLDER, name)
     }
 
-    fn read_config(&self) -> Result<Config, BackupError> {
+    fn read_config(&self) -> Result<Config> {
         let object = self.config_object(CONFIG);
         let original = catch_damage(object.original())?;
         let sound = match original.as_deref().ok().and_then(Config::decode_sound) {
@@ -225,7 +221,7 @@ impl Repository {
 
     /// Opens the key file with the passphrase. Damage can look like a wrong passphrase, so a spare
     /// copy that differs is tried too.
-    fn unwrap_key(&mut self, passphrase: &Passphrase) -> Result<(), BackupError> {
+    fn unwrap_key(&mut self, passphrase: &Passphrase) -> Result<()> {
         let object = self.config_object(WRAPPED_KEY);
         let open = |wrapped: Vec<u8>| {
             Keys::unwrap_with(wrapped.as_slice(), passphrase).map(|keys| (keys, wrapped))
@@ -244,7 +240,7 @@ impl Repository {
 
     /// Gives the configuration and the key two sound copies. Returns the number that it wrote.
     /// Unless `upgrades`, a target of release 00105881 is left as it is. Needs a lock.
-    pub(super) fn repair_config(&self, upgrades: bool) -> Result<u64, BackupError> {
+    pub(super) fn repair_config(&self, upgrades: bool) -> Result<u64> {
         let object = self.config_object(CONFIG);
         let json = Config::encode(&self.encryption)?;
         let mut repaired = u64::from(object.repair(|data| data == json)?);
@@ -261,7 +257,7 @@ impl Repository {
     }
 
     /// Replaces a damaged key check, if the keys can both tell and write it. Returns whether it did.
-    fn repair_key_check(&self) -> Result<bool, BackupError> {
+    fn repair_key_check(&self) -> Result<bool> {
         let has_check = matches!(self.encryption, Encryption::Recipients { .. });
         if !has_check || !self.can_read() || !self.can_write() {
             return Ok(false);
@@ -277,7 +273,7 @@ impl Repository {
 
     /// Derives the encryption from the names of the objects, so that backups outlive the
     /// configuration. Nothing is added to such a target, because its recipients are unknown.
-    fn infer_encryption(&self, reason: &str, access: Access) -> Result<Encryption, BackupError> {
+    fn infer_encryption(&self, reason: &str, access: Access) -> Result<Encryption> {
         if access == Access::Write {
             return Err(BackupError::Damaged(format!(
                 "cannot read config/{CONFIG} of {}: {reason}\nhint: its backups can still be restored; \
@@ -296,11 +292,7 @@ impl Repository {
         })
     }
 
-    fn unlock_keys(
-        &mut self,
-        passphrase: Option<&Passphrase>,
-        access: Access,
-    ) -> Result<(), BackupError> {
+    fn unlock_keys(&mut self, passphrase: Option<&Passphrase>, access: Access) -> Result<()> {
         let location = &self.location;
         match (&self.encryption, passphrase) {
             (Encryption::None, _) if passphrase.is_some() || self.keys.can_encrypt() => {
@@ -335,7 +327,7 @@ impl Repository {
     }
 
     /// Returns whether the identity decrypts the key check or, in case that is damaged, any head.
-    fn key_fits(&self) -> Result<bool, BackupError> {
+    fn key_fits(&self) -> Result<bool> {
         let heads = self.store.list(HEADS)?.into_iter().map(|name| format!("{HEADS}/{name}"));
         for name in std::iter::once(KEY_CHECK.to_owned()).chain(heads) {
             if catch_damage(self.reader(&name))?.is_ok() {
@@ -365,7 +357,7 @@ impl Repository {
         format!("{base}{}{}", compression.suffix(), if self.is_encrypted() { ".age" } else { "" })
     }
 
-    pub(super) fn writer(&self, compression: Compression) -> Result<Box<dyn Encoder>, BackupError> {
+    pub(super) fn writer(&self, compression: Compression) -> Result<Box<dyn Encoder>> {
         if !self.can_write() {
             return Err(usage("writing to this target needs all of its --encrypt-to keys".into()));
         }
@@ -373,25 +365,20 @@ impl Repository {
     }
 
     /// Stores an object that fits in memory. Returns its stored size.
-    pub(super) fn put(
-        &self,
-        name: &str,
-        compression: Compression,
-        data: &[u8],
-    ) -> Result<u64, BackupError> {
+    pub(super) fn put(&self, name: &str, compression: Compression, data: &[u8]) -> Result<u64> {
         let mut out = self.writer(compression)?;
         out.write_all(data)?;
         self.commit(name, out.close()?)
     }
 
     /// Completes an object. Returns its stored size.
-    pub(super) fn commit(&self, name: &str, file: NamedTempFile) -> Result<u64, BackupError> {
+    pub(super) fn commit(&self, name: &str, file: NamedTempFile) -> Result<u64> {
         let size = file.as_file().metadata()?.len();
         self.store.commit(name, file)?;
         Ok(size)
     }
 
-    pub(super) fn reader(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
+    pub(super) fn reader(&self, name: &str) -> Result<Box<dyn Read + Send>> {
         self.decoder(self.store.get(name)?, name)
     }
 
@@ -400,7 +387,7 @@ impl Repository {
         &self,
         stored: impl Read + Send + 'static,
         name: &str,
-    ) -> Result<Box<dyn Read + Send>, BackupError> {
+    ) -> Result<Box<dyn Read + Send>> {
         codec::decoder(stored, name, self.is_encrypted().then_some(&self.keys))
     }
 
@@ -409,8 +396,8 @@ impl Repository {
     pub(super) fn read_part(
         &self,
         part: &str,
-        visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
-    ) -> Result<(), BackupError> {
+        visit: &mut dyn FnMut(Block) -> Result<()>,
+    ) -> Result<()> {
         let name = format!("{PARTS}/{part}");
         let mut visited = HashSet::new();
         let mut is_refused = false;
@@ -438,7 +425,7 @@ impl Repository {
         &self,
         part: &str,
         file: &std::fs::File,
-    ) -> Result<Option<crate::backends::AgePayload>, BackupError> {
+    ) -> Result<Option<crate::backends::AgePayload>> {
         if !self.is_encrypted() {
             return Ok(None);
         }
@@ -451,7 +438,7 @@ impl Repository {
     }
 
     /// Removes every lock of a target, which needs no key. Returns their number.
-    pub fn unlock(location: &Location) -> Result<u64, BackupError> {
+    pub fn unlock(location: &Location) -> Result<u64> {
         let store = location.open(false)?;
         if store.list(CONFIG_FOLDER)?.is_empty() {
             return Err(BackupError::NotFound(format!("{location} is not a backup target")));
@@ -463,7 +450,7 @@ impl Repository {
     }
 }
 
-pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<(), BackupError> {
+pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<()> {
     match record["format"].as_u64() {
         Some(format) if format > u64::from(FORMAT) => Err(BackupError::Failed(format!(
             "the backup target has format {format}, and this version reads up to {FORMAT}\nhint: \

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 
 use super::codec::Compression;
-use super::error::BackupError;
+use super::error::Result;
 use crate::backends::AgePayload;
 use crate::types::cid::{self, Verdict};
 use crate::types::{Block, Cid};
@@ -25,7 +25,7 @@ const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b, 0x08];
 const BUFFER: usize = 64 << 10;
 
-type Visit<'v> = &'v mut dyn FnMut(Block) -> Result<(), BackupError>;
+type Visit<'v> = &'v mut dyn FnMut(Block) -> Result<()>;
 
 /// The bytes of a part below its encryption.
 struct Plaintext {
@@ -82,7 +82,7 @@ fn section_at(bytes: &[u8]) -> Option<(Block, usize)> {
 }
 
 /// Visits the intact sections anywhere in `input`. Returns whether it was read to its end.
-fn scan(mut input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool, BackupError> {
+fn scan(mut input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool> {
     let mut window = Vec::new();
     let mut at = 0;
     let mut skipped = 0;
@@ -125,7 +125,7 @@ pub(super) fn salvage(
     payload: Option<AgePayload>,
     compression: Compression,
     visit: Visit<'_>,
-) -> Result<(), BackupError> {
+) -> Result<()> {
     let mut input = BufReader::with_capacity(BUFFER, Plaintext { file, payload, position: 0 });
     let magic = match compression {
         Compression::None => return scan(input, usize::MAX, visit).map(drop),

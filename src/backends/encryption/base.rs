@@ -18,7 +18,7 @@ use super::names;
 use super::session::Session;
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
 use crate::backends::layout::pack::encoded::encoding::PackEncryption;
@@ -54,26 +54,26 @@ impl EncryptedBase {
     }
 
     /// Returns the storage of unencrypted blocks, if a conversion is unfinished.
-    async fn converting(&self) -> Result<Option<&dyn Backend>, BackendError> {
+    async fn converting(&self) -> Result<Option<&dyn Backend>> {
         self.session.ready().await?;
         Ok(self.unencrypted_blocks().filter(|_| self.session.accepts_plaintext()))
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    fn refuse_writes(&self) -> Result<()> {
         if !self.base().capabilities().read_only {
             return Ok(());
         }
         Err(BackendError::new(ErrorKind::ReadOnly, format!("{} is read-only", self.location())))
     }
 
-    async fn segments(&self) -> Result<&dyn JournalStore, BackendError> {
+    async fn segments(&self) -> Result<&dyn JournalStore> {
         self.session.ready().await?;
         let none = || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
         self.base().journal().ok_or_else(none)
     }
 
     /// Rewrites some names with the current key. Returns whether there were any.
-    async fn reencrypt_names(&self) -> Result<bool, BackendError> {
+    async fn reencrypt_names(&self) -> Result<bool> {
         let session = &self.session;
         let (keys, key, oldest_epoch) = (session.keys(), session.key(), session.oldest_epoch());
         if oldest_epoch >= key.number {
@@ -93,7 +93,7 @@ impl EncryptedBase {
         Ok(!outdated.is_empty())
     }
 
-    async fn has_outdated_segment(&self, key: &str) -> Result<bool, BackendError> {
+    async fn has_outdated_segment(&self, key: &str) -> Result<bool> {
         let Some(store) = self.base().journal() else { return Ok(false) };
         for (name, len) in store.list_segments().await? {
             if SEGMENT_BYTES.contains(&len)
@@ -126,7 +126,7 @@ impl Backend for EncryptedBase {
         Capabilities { verifies: false, range_reads: true, ..self.base().capabilities() }
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.refuse_writes()?;
         let text = format!(
             "{} has an unsupported hash function or codec; encrypted backends need a 256-bit digest",
@@ -135,7 +135,7 @@ impl Backend for EncryptedBase {
         Err(BackendError::new(ErrorKind::Invalid, text))
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let Some(plain) = self.converting().await? else {
             let text = format!("{} has no block {cid}", self.location());
             return Err(BackendError::new(ErrorKind::NotFound, text));
@@ -143,7 +143,7 @@ impl Backend for EncryptedBase {
         plain.get(cid, range).await
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         match self.converting().await? {
             Some(plain) => plain.presence(cids).await,
             None => Ok(vec![Presence::Absent; cids.len()]),
@@ -151,15 +151,15 @@ impl Backend for EncryptedBase {
     }
 
     /// Even during a conversion, the CIDs of new data are not sent.
-    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         Ok(vec![Presence::Absent; cids.len()])
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         match self.converting().await? {
             Some(plain) => plain.delete_many(cids).await,
@@ -167,21 +167,21 @@ impl Backend for EncryptedBase {
         }
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         match self.converting().await? {
             Some(plain) => plain.list(from, limit).await,
             None => Ok(ListPage::default()),
         }
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         check::name(name)?;
         self.session.ready().await?;
         let _shared = self.names.read().await;
         self.session.storage.put_name(name, &names::encrypt(&self.session.key(), name, cid)?).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.session.ready().await?;
         let oldest_epoch = self.session.oldest_epoch();
         let (mut found, keys) = (self.session.storage.names(prefix).await?, self.session.keys());
@@ -196,27 +196,27 @@ impl Backend for EncryptedBase {
         Ok(found)
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.session.ready().await?;
         let _shared = self.names.read().await;
         self.session.storage.delete_name(name).await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.session.ready().await?;
         self.session.refuse_if_rotated().await?;
         self.session.follow_rotation().await?;
         self.base().usage().await
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.base().probe().await?;
         self.session.ready().await?;
         self.session.refuse_if_rotated().await
     }
 
     /// Brings the key files, the head and the names up to date, in that order.
-    async fn compact(&self) -> Result<bool, BackendError> {
+    async fn compact(&self) -> Result<bool> {
         self.session.ready().await?;
         self.session.publish(0).await?;
         AuthenticatedStore(Arc::clone(&self.session)).sign().await?;
@@ -240,7 +240,7 @@ impl Backend for EncryptedBase {
         self.base().locked_until()
     }
 
-    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+    async fn run_trial(&self, trial: Trial) -> Result<bool> {
         self.base().run_trial(trial).await
     }
 }
@@ -260,7 +260,7 @@ impl PackEncryption for EncryptedBase {
         self.session.storage.ipfs.is_none().then(|| self.base())
     }
 
-    async fn blocks_converted(&self, id: &str) -> Result<(), BackendError> {
+    async fn blocks_converted(&self, id: &str) -> Result<()> {
         let key = self.session.key();
         if key.id != id
             || self.session.oldest_epoch() >= key.number
@@ -273,7 +273,7 @@ impl PackEncryption for EncryptedBase {
 }
 
 impl RecordCipher for EncryptedBase {
-    fn encrypt(&self, records: &[u8]) -> Result<Vec<u8>, BackendError> {
+    fn encrypt(&self, records: &[u8]) -> Result<Vec<u8>> {
         self.envelopes.encrypt(&self.session, records)
     }
 
@@ -300,7 +300,7 @@ impl JournalStore for EncryptedBase {
         Some(self)
     }
 
-    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         self.segments().await?.create_segment(name, data).await
     }
 
@@ -310,20 +310,20 @@ impl JournalStore for EncryptedBase {
         offset: u64,
         data: Bytes,
         successor: &str,
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         self.segments().await?.append_to_segment(name, offset, data, successor).await
     }
 
-    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         self.segments().await?.read_segment(name, len).await
     }
 
-    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         self.session.refuse_if_rotated().await?;
         self.segments().await?.list_segments().await
     }
 
-    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.segments().await?.delete_segments(names).await
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::age_keys::failure;
 use super::session::Session;
 use super::signed::Signed;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, empty_head};
 
 #[derive(Serialize, Deserialize)]
@@ -35,7 +35,7 @@ impl AuthenticatedStore {
     }
 
     /// Returns the head, and whether it is signed with the current key.
-    async fn read_head(&self, known: Option<&Tag>) -> Result<(HeadState, bool), BackendError> {
+    async fn read_head(&self, known: Option<&Tag>) -> Result<(HeadState, bool)> {
         let session = &self.0;
         session.ready().await?;
         // Taken first, so that a concurrent update does not make this read look like a replay.
@@ -68,7 +68,7 @@ impl AuthenticatedStore {
         Ok((HeadState::Is(empty_head().map_err(failure)?.into(), tag), false))
     }
 
-    fn saw(&self, generation: u64) -> Result<(), BackendError> {
+    fn saw(&self, generation: u64) -> Result<()> {
         if generation <= self.0.generation() {
             return Ok(());
         }
@@ -76,7 +76,7 @@ impl AuthenticatedStore {
     }
 
     /// Rewrites the head unless it is authentic and signed with the current key.
-    pub async fn sign(&self) -> Result<(), BackendError> {
+    pub async fn sign(&self) -> Result<()> {
         for _ in 0..8 {
             let (head, tag) = match self.read_head(None).await? {
                 (_, true) => return Ok(()),
@@ -98,19 +98,15 @@ impl PackStore for AuthenticatedStore {
         self.inner().location()
     }
 
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         self.inner().put(name, bytes).await
     }
 
-    async fn read(
-        &self,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         self.inner().read(name, range).await
     }
 
-    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, name: &str) -> Result<Option<u64>> {
         self.inner().length(name).await
     }
 
@@ -118,19 +114,19 @@ impl PackStore for AuthenticatedStore {
         self.inner().page()
     }
 
-    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         self.inner().list(after, limit).await
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete(&self, names: &[String]) -> Result<()> {
         self.inner().delete(names).await
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
         self.read_head(known).await.map(|(head, _)| head)
     }
 
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         let head = String::from_utf8(head.into()).map_err(failure)?;
         let body = Body { generation: self.0.generation() + 1, head };
         let signed = Signed::encode(&self.0.key(), &self.purpose(), &body)?;
@@ -145,7 +141,7 @@ impl PackStore for AuthenticatedStore {
         self.inner().hold(bytes);
     }
 
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
         self.inner().refuse_beyond_capacity(more).await
     }
 }

@@ -8,7 +8,7 @@ use super::credential::Credential;
 use super::epoch::Keys;
 use super::keyring::{Keyring, SlotSecret};
 use super::signed::Signed;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::PackStore;
 use crate::backends::layout::pack::encoded::age_payload::Identity;
 
@@ -71,7 +71,7 @@ pub(crate) struct KeyFiles(pub(super) Vec<KeyFile>);
 impl KeyFiles {
     pub(super) const COPIES: usize = NAMES.len();
 
-    pub(super) async fn read(store: &dyn PackStore) -> Result<Self, BackendError> {
+    pub(super) async fn read(store: &dyn PackStore) -> Result<Self> {
         let read = |name| async move {
             let len = store.length(name).await?.filter(|len| (1..=MAX_BYTES).contains(len));
             let Some(len) = len else { return Ok(None) };
@@ -93,7 +93,7 @@ impl KeyFiles {
         store: &dyn PackStore,
         keys: &Keys,
         (oldest_epoch, post_quantum): (u32, bool),
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         let (keyring, text) = (&keys.keyring, keys.keyring.encode()?);
         let mut slots = Vec::new();
         for slot in &keyring.slots {
@@ -135,7 +135,7 @@ impl KeyFiles {
     }
 
     /// Returns the newest keyring that the credential opens, and the secret of the key that did.
-    pub fn unlock(&self, credential: &Credential) -> Result<(Keyring, SlotSecret), BackendError> {
+    pub fn unlock(&self, credential: &Credential) -> Result<(Keyring, SlotSecret)> {
         let open = |file: &KeyFile, identity: &str| {
             Some((file.open(&[KeyPair::parse(identity)?.identity])?, SlotSecret::of(identity)?))
         };

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::age_keys::failure;
 use super::keyring::{Keyring, NewSlot, Slot, SlotSecret};
 use super::merge::{Evidence, Merged, merge};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::runtime::{if_exists, replace_file};
 
 pub(crate) const FOLDER: &str = "keys";
@@ -77,7 +77,7 @@ impl KeyStore {
     }
 
     /// Returns the content of a file, or `None` if it does not exist.
-    pub(super) fn read(&self, name: &str) -> Result<Option<String>, BackendError> {
+    pub(super) fn read(&self, name: &str) -> Result<Option<String>> {
         if_exists(fs::read_to_string(self.path(name))).map_err(|error| self.fail(error))
     }
 
@@ -85,8 +85,8 @@ impl KeyStore {
     pub(super) fn edit<T>(
         &self,
         name: &str,
-        edit: impl FnOnce(Option<&str>) -> Result<(String, T), BackendError>,
-    ) -> Result<T, BackendError> {
+        edit: impl FnOnce(Option<&str>) -> Result<(String, T)>,
+    ) -> Result<T> {
         let _lock = self.lock().map_err(|error| self.fail(error))?;
         let before = self.read(name)?;
         let (after, result) = edit(before.as_deref())?;
@@ -96,7 +96,7 @@ impl KeyStore {
         Ok(result)
     }
 
-    fn write(&self, name: &str, text: &str) -> Result<(), BackendError> {
+    fn write(&self, name: &str, text: &str) -> Result<()> {
         let path = self.path(name);
         let written = replace_file(&path, text.as_bytes(), 0o600);
         written.and_then(|()| adopt_owner(&path)).map_err(|error| self.fail(error))
@@ -113,22 +113,18 @@ impl KeyStore {
         Ok(dir)
     }
 
-    fn decode(&self, text: &str) -> Result<Keyring, BackendError> {
+    fn decode(&self, text: &str) -> Result<Keyring> {
         Keyring::decode(text).map_err(|error| {
             self.fail(format_args!("{error}; move {KEYRING} away and run `cairn key unlock`"))
         })
     }
 
-    pub fn load(&self) -> Result<Option<Keyring>, BackendError> {
+    pub fn load(&self) -> Result<Option<Keyring>> {
         self.read(KEYRING)?.map(|text| self.decode(&text)).transpose()
     }
 
     /// Returns the secrets of the slots of `keyring`, after storing the `new` ones. Needs the lock.
-    fn slot_secrets(
-        &self,
-        keyring: &Keyring,
-        new: &[&SlotSecret],
-    ) -> Result<Vec<SlotSecret>, BackendError> {
+    fn slot_secrets(&self, keyring: &Keyring, new: &[&SlotSecret]) -> Result<Vec<SlotSecret>> {
         // Without them, only the merge of diverged keyrings needs more from the user.
         let stored = self.read(SLOT_SECRETS)?.and_then(|text| serde_json::from_str(&text).ok());
         let stored: Vec<SlotSecret> = stored.unwrap_or_default();
@@ -142,7 +138,7 @@ impl KeyStore {
     }
 
     /// Changes the keyring. Nothing is stored on an error.
-    pub fn apply(&self, edit: &KeyEdit) -> Result<(), BackendError> {
+    pub fn apply(&self, edit: &KeyEdit) -> Result<()> {
         self.edit(KEYRING, |text| {
             let mut keyring = match (text, edit) {
                 (None, KeyEdit::Create { post_quantum, .. }) => Keyring::generate(*post_quantum)?,
@@ -173,11 +169,7 @@ impl KeyStore {
 
     /// Stores another copy of the keyring, or merges it into this one. Returns the slots that were
     /// dropped because the copies had diverged.
-    pub fn import(
-        &self,
-        other: &Keyring,
-        evidence: Evidence<'_>,
-    ) -> Result<Vec<Slot>, BackendError> {
+    pub fn import(&self, other: &Keyring, evidence: Evidence<'_>) -> Result<Vec<Slot>> {
         self.edit(KEYRING, |text| {
             let mut keyring = text.map_or_else(|| Ok(other.clone()), |text| self.decode(text))?;
             let merged = merge(&mut keyring, other, evidence)?;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::age_keys::{self, KeyPair, failure};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::types::{Secret, Timestamp, cid, hex, printable};
 
 const FORMAT: u32 = 1;
@@ -24,14 +24,14 @@ pub(super) fn invalid(text: impl Into<String>) -> BackendError {
     BackendError::new(ErrorKind::Invalid, text)
 }
 
-fn random_hex<const BYTES: usize>() -> Result<String, BackendError> {
+fn random_hex<const BYTES: usize>() -> Result<String> {
     let mut bytes = [0; BYTES];
     getrandom::fill(&mut bytes).map_err(failure)?;
     Ok(hex(&bytes))
 }
 
 /// The error does not repeat the text, because it may be a private key.
-fn check_recipient(text: &str) -> Result<(), BackendError> {
+fn check_recipient(text: &str) -> Result<()> {
     let wrong = "that is not an age public key (age1...); `age-keygen -y KEYFILE` prints it";
     age_keys::parse_recipient(text).map(drop).ok_or_else(|| invalid(wrong))
 }
@@ -110,7 +110,7 @@ pub(crate) struct NewSlot {
 }
 
 impl NewSlot {
-    fn new(kind: SlotKind, label: &str, recipient: String) -> Result<Self, BackendError> {
+    fn new(kind: SlotKind, label: &str, recipient: String) -> Result<Self> {
         let id = random_hex::<4>()?;
         let slot =
             Slot { id, kind, label: label.into(), created: now_s(), recipient, identity: None };
@@ -118,36 +118,28 @@ impl NewSlot {
     }
 
     /// Returns a slot with a new key, and that private key.
-    fn generate(
-        kind: SlotKind,
-        label: &str,
-        post_quantum: bool,
-    ) -> Result<(Self, Secret), BackendError> {
+    fn generate(kind: SlotKind, label: &str, post_quantum: bool) -> Result<(Self, Secret)> {
         let identity = age_keys::generate(post_quantum);
         let secret = SlotSecret::of(&identity).ok_or_else(|| failure("a new key is invalid"))?;
         let Self { slot, .. } = Self::new(kind, label, secret.recipient.clone())?;
         Ok((Self { slot, secret: Some(secret) }, Secret::new(identity)))
     }
 
-    pub fn passphrase(
-        passphrase: &Secret,
-        label: &str,
-        post_quantum: bool,
-    ) -> Result<Self, BackendError> {
+    pub fn passphrase(passphrase: &Secret, label: &str, post_quantum: bool) -> Result<Self> {
         let (mut new, identity) = Self::generate(SlotKind::Passphrase, label, post_quantum)?;
         let wrapped = age_keys::encrypt_with_passphrase(passphrase.expose(), identity.expose())?;
         new.slot.identity = Some(wrapped);
         Ok(new)
     }
 
-    pub fn recipient(recipient: &str, label: &str) -> Result<Self, BackendError> {
+    pub fn recipient(recipient: &str, label: &str) -> Result<Self> {
         let recipient = recipient.trim().to_lowercase();
         check_recipient(&recipient)?;
         Self::new(SlotKind::Identity, label, recipient)
     }
 
     /// Also returns the recovery key, which is not stored anywhere.
-    pub fn recovery(label: &str, post_quantum: bool) -> Result<(Self, Secret), BackendError> {
+    pub fn recovery(label: &str, post_quantum: bool) -> Result<(Self, Secret)> {
         Self::generate(SlotKind::Recovery, label, post_quantum)
     }
 }
@@ -171,7 +163,7 @@ pub(crate) struct Keyring {
 
 impl Keyring {
     /// Creates a keyring with one epoch and no slot.
-    pub fn generate(post_quantum: bool) -> Result<Self, BackendError> {
+    pub fn generate(post_quantum: bool) -> Result<Self> {
         let mut keyring = Self {
             format: FORMAT,
             id: Uuid::new_v4(),
@@ -184,7 +176,7 @@ impl Keyring {
         keyring.rotate().map(|()| keyring)
     }
 
-    pub(super) fn decode(text: &str) -> Result<Self, BackendError> {
+    pub(super) fn decode(text: &str) -> Result<Self> {
         // The parser's message could quote a secret.
         match serde_json::from_str::<Self>(text) {
             Ok(keyring) if keyring.format > FORMAT => {
@@ -231,7 +223,7 @@ impl Keyring {
         self.endorsements = secrets.map(|secret| secret.endorsement(self)).collect();
     }
 
-    pub(super) fn encode(&self) -> Result<String, BackendError> {
+    pub(super) fn encode(&self) -> Result<String> {
         serde_json::to_string(self).map_err(failure)
     }
 
@@ -241,7 +233,7 @@ impl Keyring {
     }
 
     /// Starts a new epoch.
-    pub(super) fn rotate(&mut self) -> Result<(), BackendError> {
+    pub(super) fn rotate(&mut self) -> Result<()> {
         if self.epochs.len().max(self.epoch() as usize) >= MAX_EPOCHS {
             return Err(invalid(format!("a keyring holds at most {MAX_EPOCHS} epochs")));
         }
@@ -258,7 +250,7 @@ impl Keyring {
         Ok(())
     }
 
-    pub(super) fn add(&mut self, slot: Slot) -> Result<(), BackendError> {
+    pub(super) fn add(&mut self, slot: Slot) -> Result<()> {
         check_recipient(&slot.recipient)?;
         if let Some(known) = self.slots.iter().find(|known| known.recipient == slot.recipient) {
             return Err(invalid(format!("slot {} already has that key", known.id)));
@@ -275,7 +267,7 @@ impl Keyring {
     }
 
     /// Removes a slot. Its holder may have copied the keyring, so this starts a new epoch.
-    pub(super) fn remove(&mut self, id: &str) -> Result<(), BackendError> {
+    pub(super) fn remove(&mut self, id: &str) -> Result<()> {
         let Some(position) = self.slots.iter().position(|slot| slot.id == id) else {
             let text = format!("there is no slot `{}`; `cairn key ls` lists them", printable(id));
             return Err(BackendError::new(ErrorKind::NotFound, text));

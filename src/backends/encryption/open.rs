@@ -10,7 +10,7 @@ use super::session::Session;
 use super::state::StateFile;
 use super::storage::Storage;
 use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::encoded::encoding::Encoding;
 use crate::backends::layout::pack::{Limits, PackBackend};
 
@@ -25,7 +25,7 @@ impl Plain {
         Storage::of(&self.backend, self.is_on_ipfs)
     }
 
-    fn session(&self, state: StateFile) -> Result<Arc<Session>, BackendError> {
+    fn session(&self, state: StateFile) -> Result<Arc<Session>> {
         let storage = self.storage().ok_or_else(|| {
             let text = format!("{} has no key file", self.backend.location());
             BackendError::new(ErrorKind::Unavailable, text)
@@ -33,7 +33,7 @@ impl Plain {
         Session::new(storage, state, self.is_on_ipfs).map(Arc::new)
     }
 
-    pub fn compressed(self, index: Option<&Path>) -> Result<Arc<dyn Backend>, BackendError> {
+    pub fn compressed(self, index: Option<&Path>) -> Result<Arc<dyn Backend>> {
         // Only a read-only directory that never had packs has no pack store.
         let Some(Storage { base, packs, pack_size, id, .. }) = self.storage() else {
             return Ok(self.backend);
@@ -53,7 +53,7 @@ impl Plain {
         state: StateFile,
         compress: bool,
         index: Option<&Path>,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
+    ) -> Result<Arc<dyn Backend>> {
         let session = self.session(state)?;
         let (id, limits) = (session.storage.id, Limits::none(session.storage.pack_size));
         let base = Arc::new(EncryptedBase::new(Arc::clone(&session), compress));
@@ -64,7 +64,7 @@ impl Plain {
     }
 
     /// Fails if this machine knows the backend as an encrypted one.
-    pub fn refuse_encrypted(&self, state: &StateFile) -> Result<(), BackendError> {
+    pub fn refuse_encrypted(&self, state: &StateFile) -> Result<()> {
         let id = self.backend.id().unwrap_or_default();
         if state.load()?.is_none_or(|state| state.backend != id) {
             return Ok(());
@@ -78,14 +78,14 @@ impl Plain {
     }
 
     /// Stores the keyring on a backend that has none. With `convert`, it may hold plaintext.
-    pub async fn set_up(&self, state: StateFile, convert: bool) -> Result<(), BackendError> {
+    pub async fn set_up(&self, state: StateFile, convert: bool) -> Result<()> {
         let session = self.session(state)?;
         session.set_up(convert).await?;
         // During a conversion, the unencrypted backend must work until it is replaced.
         if convert { Ok(()) } else { AuthenticatedStore(session).sign().await }
     }
 
-    pub async fn key_files(&self) -> Result<KeyFiles, BackendError> {
+    pub async fn key_files(&self) -> Result<KeyFiles> {
         match self.storage() {
             Some(storage) => KeyFiles::read(&*storage.packs).await,
             None => Ok(KeyFiles::default()),

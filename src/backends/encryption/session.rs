@@ -14,7 +14,7 @@ use super::key_file::{KeyFile, KeyFiles};
 use super::merge::Evidence;
 use super::state::{State, StateFile};
 use super::storage::Storage;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 
 pub(super) struct Session {
     pub storage: Storage,
@@ -34,7 +34,7 @@ fn unavailable(text: String) -> BackendError {
 }
 
 impl Session {
-    pub fn new(storage: Storage, file: StateFile, is_public: bool) -> Result<Self, BackendError> {
+    pub fn new(storage: Storage, file: StateFile, is_public: bool) -> Result<Self> {
         let version = file.keys.version();
         let Some(keyring) = file.keys.load()? else {
             return Err(unavailable(format!(
@@ -98,14 +98,14 @@ impl Session {
     }
 
     /// Changes the state, here and in its file.
-    pub fn remember(&self, change: impl Fn(&mut State)) -> Result<(), BackendError> {
+    pub fn remember(&self, change: impl Fn(&mut State)) -> Result<()> {
         let mut state = self.state.lock();
         *state = self.file.update(self.storage.id, change)?;
         Ok(())
     }
 
     /// Logs tampering or damage, and asks for the repair.
-    pub fn report_damage(&self, what: &str) -> Result<(), BackendError> {
+    pub fn report_damage(&self, what: &str) -> Result<()> {
         tracing::warn!(backend = self.location(), "{what}; it will be rewritten");
         self.remember(|state| state.needs_repair = true)
     }
@@ -119,7 +119,7 @@ impl Session {
     }
 
     /// Reads the key files on first use.
-    pub async fn ready(&self) -> Result<(), BackendError> {
+    pub async fn ready(&self) -> Result<()> {
         let load = || async {
             let files = self.authentic_key_files().await?;
             if files.is_empty() && self.remembered()?.is_none() {
@@ -145,7 +145,7 @@ impl Session {
 
     /// Fails on a reader if what it could not decrypt is due to a rotation. It would otherwise take
     /// the writer's changes for damage, and show an old state as the current one.
-    pub async fn refuse_if_rotated(&self) -> Result<(), BackendError> {
+    pub async fn refuse_if_rotated(&self) -> Result<()> {
         if self.is_reader() && self.has_met_unknown_key.load(Ordering::Acquire) {
             self.learn(&self.authentic_key_files().await?)?;
             self.has_met_unknown_key.store(false, Ordering::Release);
@@ -154,7 +154,7 @@ impl Session {
     }
 
     /// Lets a reader see the end of the writer's rotation, after which it rejects the old keys too.
-    pub async fn follow_rotation(&self) -> Result<(), BackendError> {
+    pub async fn follow_rotation(&self) -> Result<()> {
         let keys = self.keys();
         let is_behind = self.oldest_epoch() < keys.newest.number
             || self.state.lock().revision < keys.keyring.revision;
@@ -168,12 +168,12 @@ impl Session {
         self.storage.base.capabilities().read_only
     }
 
-    fn remembered(&self) -> Result<Option<State>, BackendError> {
+    fn remembered(&self) -> Result<Option<State>> {
         Ok(self.file.load()?.filter(|state| state.backend == self.storage.id))
     }
 
     /// Returns the key files that this keyring has signed, newest first.
-    async fn authentic_key_files(&self) -> Result<Vec<KeyFile>, BackendError> {
+    async fn authentic_key_files(&self) -> Result<Vec<KeyFile>> {
         let (KeyFiles(files), keys) = (KeyFiles::read(&*self.storage.packs).await?, self.keys());
         let (ours, foreign): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|file| file.body.keyring == keys.keyring.id);
@@ -189,7 +189,7 @@ impl Session {
     }
 
     /// Adopts what authentic key files say, unless this machine has seen something later.
-    fn learn(&self, files: &[KeyFile]) -> Result<(), BackendError> {
+    fn learn(&self, files: &[KeyFile]) -> Result<()> {
         let keys = self.keys();
         // The holder of a removed slot can sign with any key but the newest.
         let is_trusted = |file: &KeyFile| file.key() == keys.newest.id;
@@ -217,7 +217,7 @@ impl Session {
 
     /// Stores the current keyring on the backend unless it is there, and rejects the epochs before
     /// `oldest_epoch` from then on.
-    pub async fn publish(&self, oldest_epoch: u32) -> Result<(), BackendError> {
+    pub async fn publish(&self, oldest_epoch: u32) -> Result<()> {
         let _alone = self.publishing.lock().await;
         let files = self.authentic_key_files().await?;
         self.learn(&files)?;
@@ -238,7 +238,7 @@ impl Session {
 
     /// Writes the first key files, unless the backend has them. With `convert`, it may hold
     /// plaintext.
-    pub async fn set_up(&self, convert: bool) -> Result<(), BackendError> {
+    pub async fn set_up(&self, convert: bool) -> Result<()> {
         if !self.authentic_key_files().await?.is_empty() {
             return self.ready().await;
         }

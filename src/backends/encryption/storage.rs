@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::unixfs::UnixfsStore;
 use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::layout::pack::{self, PackBackend, PackStore};
 use crate::types::Cid;
 
@@ -33,28 +33,28 @@ impl Storage {
         Some(Self { base, packs, pack_size, id, ipfs: None })
     }
 
-    pub async fn put_name(&self, name: &str, value: &Cid) -> Result<(), BackendError> {
+    pub async fn put_name(&self, name: &str, value: &Cid) -> Result<()> {
         match &self.ipfs {
             Some(ipfs) => ipfs.put_value(name, value).await,
             None => self.base.put_name(name, value).await,
         }
     }
 
-    pub async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    pub async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         match &self.ipfs {
             Some(ipfs) => ipfs.values(prefix).await,
             None => self.base.names(prefix).await,
         }
     }
 
-    pub async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    pub async fn delete_name(&self, name: &str) -> Result<()> {
         match &self.ipfs {
             Some(ipfs) => ipfs.remove(name).await,
             None => self.base.delete_name(name).await,
         }
     }
 
-    pub async fn is_empty(&self) -> Result<bool, BackendError> {
+    pub async fn is_empty(&self) -> Result<bool> {
         Ok(self.base.names("").await?.is_empty()
             && self.packs.list("", 1).await?.is_empty()
             && self.base.list(None, 1).await?.blocks.is_empty())

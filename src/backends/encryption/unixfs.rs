@@ -11,7 +11,7 @@ use quick_cache::sync::Cache;
 use super::age_keys::failure;
 use crate::backends::backend::{Backend, Presence};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 use crate::content::{Node, Profile, import_file, parse_node};
 use crate::types::{Block, Cid, cid};
@@ -34,7 +34,7 @@ pub(super) struct UnixfsStore {
 }
 
 /// Maps a missing or damaged block to `None`.
-fn unless_lost<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
+fn unless_lost<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => Ok(None),
         result => result.map(Some),
@@ -53,27 +53,27 @@ impl UnixfsStore {
         Self { backend, roots, leaves, values }
     }
 
-    async fn target(&self, stored: &str) -> Result<Option<Cid>, BackendError> {
+    async fn target(&self, stored: &str) -> Result<Option<Cid>> {
         let names = self.backend.names(stored).await?;
         Ok(names.into_iter().find(|(name, _)| name == stored).map(|(_, root)| root))
     }
 
     /// Returns the stored name and the root of an object.
-    async fn find(&self, name: &str) -> Result<Option<(String, Cid)>, BackendError> {
+    async fn find(&self, name: &str) -> Result<Option<(String, Cid)>> {
         let exact = format!("{PREFIX}{name}");
         let is_it =
             |stored: &str| stored == exact || pack_of(stored).is_some_and(|(of, _)| of == name);
         Ok(self.backend.names(&exact).await?.into_iter().find(|(stored, _)| is_it(stored)))
     }
 
-    async fn block(&self, cid: Cid) -> Result<Option<Bytes>, BackendError> {
+    async fn block(&self, cid: Cid) -> Result<Option<Bytes>> {
         let block =
             unless_lost(self.backend.get(&cid, None).await)?.map(|data| Block { cid, data });
         Ok(block.filter(Block::is_intact).map(|block| block.data))
     }
 
     /// Returns the leaves of an object, or `None` if its root is lost. One node can link 1 GiB.
-    async fn leaves(&self, root: Cid) -> Result<Option<Leaves>, BackendError> {
+    async fn leaves(&self, root: Cid) -> Result<Option<Leaves>> {
         if let Some(leaves) = self.leaves.get(&root) {
             return Ok(Some(leaves));
         }
@@ -100,11 +100,7 @@ impl UnixfsStore {
 
     /// Reads a range of a file, and says whether all its leaves were there. A lost leaf reads as
     /// zeros, which fail authentication like any other damage.
-    async fn read_file(
-        &self,
-        root: Cid,
-        range: &Range<u64>,
-    ) -> Result<(Bytes, bool), BackendError> {
+    async fn read_file(&self, root: Cid, range: &Range<u64>) -> Result<(Bytes, bool)> {
         let Some(leaves) = self.leaves(root).await? else { return Ok((Bytes::new(), false)) };
         let (mut reads, mut start) = (Vec::new(), 0);
         for (cid, len) in leaves.iter().copied() {
@@ -120,19 +116,14 @@ impl UnixfsStore {
         Ok((parts.concat().into(), !found.contains(&false)))
     }
 
-    async fn read_leaf(
-        &self,
-        cid: Cid,
-        len: u64,
-        part: Range<u64>,
-    ) -> Result<(Bytes, bool), BackendError> {
+    async fn read_leaf(&self, cid: Cid, len: u64, part: Range<u64>) -> Result<(Bytes, bool)> {
         let size = part.end - part.start;
         let read = unless_lost(self.backend.get(&cid, (size < len).then_some(part)).await)?;
         Ok(read.map_or_else(|| (vec![0; size as usize].into(), false), |data| (data, true)))
     }
 
     /// Stores a file and points a name at it. Then deletes the file that it replaces.
-    async fn store(&self, stored: &str, bytes: Bytes) -> Result<Cid, BackendError> {
+    async fn store(&self, stored: &str, bytes: Bytes) -> Result<Cid> {
         check::name(stored)?;
         let split = move || {
             let mut blocks = Vec::new();
@@ -154,7 +145,7 @@ impl UnixfsStore {
     }
 
     /// No two objects share a block: each is ciphertext, or names its copy or generation.
-    async fn delete_file(&self, root: Cid) -> Result<(), BackendError> {
+    async fn delete_file(&self, root: Cid) -> Result<()> {
         let leaves = if root.codec() == cid::RAW { None } else { self.leaves(root).await? };
         self.leaves.remove(&root);
         self.backend.delete(&root).await?;
@@ -163,7 +154,7 @@ impl UnixfsStore {
     }
 
     /// Deletes a name and its file.
-    pub async fn remove(&self, stored: &str) -> Result<(), BackendError> {
+    pub async fn remove(&self, stored: &str) -> Result<()> {
         let root = self.target(stored).await?;
         self.backend.delete_name(stored).await?;
         match root {
@@ -173,13 +164,13 @@ impl UnixfsStore {
     }
 
     /// Stores the value of a name as a file, because an encrypted value does not fit into a pin.
-    pub async fn put_value(&self, name: &str, value: &Cid) -> Result<(), BackendError> {
+    pub async fn put_value(&self, name: &str, value: &Cid) -> Result<()> {
         let root = self.store(name, format!("{value}\n").into()).await?;
         self.values.insert(root, *value);
         Ok(())
     }
 
-    async fn value(&self, name: String, root: Cid) -> Result<Option<(String, Cid)>, BackendError> {
+    async fn value(&self, name: String, root: Cid) -> Result<Option<(String, Cid)>> {
         if let Some(value) = self.values.get(&root) {
             return Ok(Some((name, value)));
         }
@@ -199,7 +190,7 @@ impl UnixfsStore {
     }
 
     /// Lists the names that [`Self::put_value`] has stored.
-    pub async fn values(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    pub async fn values(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let names = self.backend.names(prefix).await?.into_iter();
         let names = names.filter(|(name, _)| !name.starts_with(PREFIX));
         let reads: Vec<_> = names.map(|(name, root)| self.value(name, root)).collect();
@@ -214,16 +205,12 @@ impl PackStore for UnixfsStore {
         self.backend.location()
     }
 
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let suffix = if is_pack(name) { format!(".{}", bytes.len()) } else { String::new() };
         self.store(&format!("{PREFIX}{name}{suffix}"), bytes).await.map(drop)
     }
 
-    async fn read(
-        &self,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let (range, mut root) = (range.unwrap_or(0..u64::MAX), self.roots.get(name));
         let mut data = Bytes::new();
         // If blocks are missing, the object may have been replaced or deleted meanwhile.
@@ -246,7 +233,7 @@ impl PackStore for UnixfsStore {
         Ok(Some(data))
     }
 
-    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, name: &str) -> Result<Option<u64>> {
         let Some((stored, root)) = self.find(name).await? else { return Ok(None) };
         if let Some((_, len)) = pack_of(&stored) {
             return Ok(Some(len));
@@ -259,14 +246,14 @@ impl PackStore for UnixfsStore {
         1 << 20
     }
 
-    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let names = self.backend.names(PREFIX).await?;
         let packs = names.iter().filter_map(|(stored, _)| pack_of(stored));
         let later = packs.filter(|(name, _)| *name > after).take(limit);
         Ok(later.map(|(name, len)| (name.to_owned(), len)).collect())
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete(&self, names: &[String]) -> Result<()> {
         for name in names {
             self.roots.remove(name);
             if let Some((stored, _)) = self.find(name).await? {
@@ -276,7 +263,7 @@ impl PackStore for UnixfsStore {
         Ok(())
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
         let Some((_, root)) = self.find(HEAD).await? else { return Ok(HeadState::None) };
         let tag = Tag(root.to_string());
         if known == Some(&tag) {
@@ -286,7 +273,7 @@ impl PackStore for UnixfsStore {
     }
 
     /// IPFS has no conditional write, so this relies on fencing through names, as SFTP does.
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         if self.find(HEAD).await?.map(|(_, root)| Tag(root.to_string())).as_ref() != before {
             return Ok(false);
         }
@@ -296,7 +283,7 @@ impl PackStore for UnixfsStore {
     /// The backend counts the blocks itself, and enforces its capacity.
     fn hold(&self, _: u64) {}
 
-    async fn refuse_beyond_capacity(&self, _: u64) -> Result<(), BackendError> {
+    async fn refuse_beyond_capacity(&self, _: u64) -> Result<()> {
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use super::holder::{Holders, NamePin};
 use crate::backends::backend::ListPage;
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::rpc::Answer;
 use crate::types::Cid;
 
@@ -69,16 +69,11 @@ pub(crate) trait NameStore: Send + Sync {
     /// Returns the pin namespace of the backend's folder.
     fn holders(&self) -> &Holders;
     /// Returns the pins of names that start with `prefix`.
-    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError>;
+    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>>;
     /// Durably pins a name's holder. If `is_listed`, the pin already exists and is only confirmed.
-    async fn pin_name(
-        &self,
-        pin_name: &str,
-        holder: &Cid,
-        is_listed: bool,
-    ) -> Result<(), BackendError>;
+    async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()>;
     /// Removes a pin. Returns `false` if it did not exist.
-    async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError>;
+    async fn unpin(&self, holder: &Cid) -> Result<bool>;
 }
 
 /// A backend that streams its list of block pins.
@@ -89,7 +84,7 @@ pub(crate) trait Pinned: NameStore {
     /// Returns the sort key of a CID in the server's pin index.
     fn order(&self, id: &Cid) -> Vec<u8>;
     /// Streams the block pins, possibly mixed with other pins, in index order.
-    async fn pins(&self) -> Result<Pins, BackendError>;
+    async fn pins(&self) -> Result<Pins>;
 }
 
 /// A stream of pins.
@@ -97,10 +92,7 @@ pub(crate) struct Pins(pub(crate) Answer);
 
 impl Pins {
     /// Returns this folder's next block pin as `(holder, block CID, length)`.
-    pub async fn next(
-        &mut self,
-        holders: &Holders,
-    ) -> Result<Option<(Cid, Cid, u64)>, BackendError> {
+    pub async fn next(&mut self, holders: &Holders) -> Result<Option<(Cid, Cid, u64)>> {
         while let Some(pin) = self.0.line::<Pin>().await? {
             let Ok(holder) = pin.cid.parse::<Cid>() else { continue };
             if let Some((id, len)) = holders.block_of(&holder) {
@@ -113,10 +105,7 @@ impl Pins {
 
 impl Pins {
     /// Returns this folder's next inventory pin as `(holder, inventory CID)`.
-    pub async fn next_inventory(
-        &mut self,
-        holders: &Holders,
-    ) -> Result<Option<(Cid, Cid)>, BackendError> {
+    pub async fn next_inventory(&mut self, holders: &Holders) -> Result<Option<(Cid, Cid)>> {
         while let Some(holder) = self.next_pin().await? {
             if let Some(id) = holders.inventory_of(&holder) {
                 return Ok(Some((holder, id)));
@@ -126,7 +115,7 @@ impl Pins {
     }
 
     /// Returns the next pinned CID.
-    pub async fn next_pin(&mut self) -> Result<Option<Cid>, BackendError> {
+    pub async fn next_pin(&mut self) -> Result<Option<Cid>> {
         while let Some(pin) = self.0.line::<Pin>().await? {
             if let Ok(id) = pin.cid.parse() {
                 return Ok(Some(id));
@@ -163,7 +152,7 @@ impl Listings {
         store: &dyn Pinned,
         from: Option<&str>,
         limit: usize,
-    ) -> Result<ListPage, BackendError> {
+    ) -> Result<ListPage> {
         let limit = limit.clamp(1, PAGE_MAX);
         let Some(text) = from else {
             return self.read_page(store, store.pins().await?, None, limit).await;
@@ -189,7 +178,7 @@ impl Listings {
         mut pins: Pins,
         behind: Option<&Cid>,
         limit: usize,
-    ) -> Result<ListPage, BackendError> {
+    ) -> Result<ListPage> {
         let mut page = ListPage::default();
         let wanted = behind.map(|id| store.order(id));
         let mut before = Vec::new();

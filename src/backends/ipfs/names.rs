@@ -5,14 +5,11 @@ use std::collections::BTreeMap;
 use super::holder::NamePin;
 use super::listing::NameStore;
 use crate::backends::check;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::types::Cid;
 
 /// Returns the names that start with `prefix`, sorted, with their CIDs.
-pub(crate) async fn all(
-    store: &dyn NameStore,
-    prefix: &str,
-) -> Result<Vec<(String, Cid)>, BackendError> {
+pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(String, Cid)>> {
     let mut newest: BTreeMap<String, NamePin> = BTreeMap::new();
     for pin in store.name_pins(prefix).await? {
         match newest.get(&pin.name) {
@@ -27,11 +24,7 @@ pub(crate) async fn all(
 
 /// Points `name` at `target`. The new pin is added before the old ones are removed; if a crash
 /// leaves both, the higher version number wins.
-pub(crate) async fn point(
-    store: &dyn NameStore,
-    name: &str,
-    target: &Cid,
-) -> Result<(), BackendError> {
+pub(crate) async fn point(store: &dyn NameStore, name: &str, target: &Cid) -> Result<()> {
     check::name(name)?;
     let mut there = pins_of(store, name).await?;
     there.sort_by_key(order);
@@ -52,7 +45,7 @@ pub(crate) async fn point(
 }
 
 /// Removes a name.
-pub(crate) async fn forget(store: &dyn NameStore, name: &str) -> Result<(), BackendError> {
+pub(crate) async fn forget(store: &dyn NameStore, name: &str) -> Result<()> {
     check::name(name)?;
     for pin in pins_of(store, name).await? {
         store.unpin(&pin.holder).await?;
@@ -60,7 +53,7 @@ pub(crate) async fn forget(store: &dyn NameStore, name: &str) -> Result<(), Back
     Ok(())
 }
 
-async fn pins_of(store: &dyn NameStore, name: &str) -> Result<Vec<NamePin>, BackendError> {
+async fn pins_of(store: &dyn NameStore, name: &str) -> Result<Vec<NamePin>> {
     let mut pins = store.name_pins(name).await?;
     pins.retain(|pin| pin.name == name);
     Ok(pins)

@@ -7,25 +7,25 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 
 /// Files named `FOLDER/NAME`.
 #[async_trait]
 pub(crate) trait PlainFolder: Send + Sync {
     /// Returns the names of the files in `folder`, and none if it does not exist.
-    async fn list(&self, folder: &str) -> Result<Vec<String>, BackendError>;
+    async fn list(&self, folder: &str) -> Result<Vec<String>>;
 
     /// Returns a file's length, or `None` if it does not exist.
-    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError>;
+    async fn length(&self, path: &str) -> Result<Option<u64>>;
 
     /// Reads a range that is within a file.
-    async fn read(&self, path: &str, range: Range<u64>) -> Result<Bytes, BackendError>;
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Bytes>;
 
     /// Creates or replaces a file atomically.
-    async fn write(&self, path: &str, data: Bytes) -> Result<(), BackendError>;
+    async fn write(&self, path: &str, data: Bytes) -> Result<()>;
 
     /// Deletes a file, if it exists.
-    async fn delete(&self, path: &str) -> Result<(), BackendError>;
+    async fn delete(&self, path: &str) -> Result<()>;
 }
 
 /// Receives the [`PlainFolder`] of a kind that stores files, while a backend is opened.

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::backends::notice::Notice;
@@ -18,7 +18,7 @@ use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
 /// Starts one attempt of the wrapped call.
-pub type Attempt<'a, T> = &'a (dyn Fn() -> BoxFuture<'a, Result<T, BackendError>> + Send + Sync);
+pub type Attempt<'a, T> = &'a (dyn Fn() -> BoxFuture<'a, Result<T>> + Send + Sync);
 
 /// Middleware that intercepts every backend call.
 #[async_trait]
@@ -30,11 +30,11 @@ pub trait Around: Send + Sync + 'static {
         operation: Operation,
         bytes: u64,
         attempt: Attempt<'_, T>,
-    ) -> Result<T, BackendError>;
+    ) -> Result<T>;
 
     /// Runs before a call that stores `cids` or checks their presence. An error aborts the call
     /// before it reaches the backend.
-    async fn before(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn before(&self, cids: &[Cid]) -> Result<()> {
         let _ = cids;
         Ok(())
     }
@@ -101,13 +101,13 @@ impl<A: Around> Backend for Wrapped<A> {
         self.inner.journal().map(|_| self as &dyn JournalStore)
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         let bytes = block.data.len() as u64;
         self.around.before(std::slice::from_ref(&block.cid)).await?;
         self.around.around(Operation::Put, bytes, &|| self.inner.put(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         let bytes = blocks.iter().map(|block| block.data.len() as u64).sum();
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         self.around.before(&cids).await?;
@@ -118,7 +118,7 @@ impl<A: Around> Backend for Wrapped<A> {
         self.inner.leaves_from().filter(|_| self.around.takes_long_calls())
     }
 
-    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         let trailer = leaves.pending_trailer().iter().map(|block| block.cid);
         let cids: Vec<Cid> = leaves.rows().iter().map(|(id, _)| *id).chain(trailer).collect();
         self.around.before(&cids).await?;
@@ -126,7 +126,7 @@ impl<A: Around> Backend for Wrapped<A> {
         self.around.around(Operation::PutMany, bytes, &|| self.inner.put_leaves(leaves)).await
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let max = range
             .as_ref()
             .map_or(Block::MAX_LEN as u64, |range| range.end.saturating_sub(range.start));
@@ -135,58 +135,58 @@ impl<A: Around> Backend for Wrapped<A> {
         Ok(self.around.received(got))
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.around.before(cids).await?;
         self.around.around(Operation::Presence, 0, &|| self.inner.presence(cids)).await
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.around.around(Operation::Delete, 0, &|| self.inner.delete(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.around.around(Operation::DeleteMany, 0, &|| self.inner.delete_many(cids)).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let attempt = || self.inner.list(from, limit);
         let page = self.around.around(Operation::List, 0, &attempt).await?;
         Ok(self.around.listed(page))
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.around.around(Operation::PutName, 0, &|| self.inner.put_name(name, cid)).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.around.around(Operation::Names, 0, &|| self.inner.names(prefix)).await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.around.around(Operation::DeleteName, 0, &|| self.inner.delete_name(name)).await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.around.around(Operation::Usage, 0, &|| self.inner.usage()).await
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         if self.around.is_closed() {
             return self.usage().await.map(drop);
         }
         self.around.around(Operation::Probe, 0, &|| self.inner.probe()).await
     }
 
-    async fn compact(&self) -> Result<bool, BackendError> {
+    async fn compact(&self) -> Result<bool> {
         self.around.around(Operation::Compact, 0, &|| self.inner.compact()).await
     }
 
-    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.around.before(cids).await?;
         self.around.around(Operation::Presence, 0, &|| self.inner.presence_for_upload(cids)).await
     }
 
-    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
         let attempt = || self.inner.get_with_neighbours(cid);
         let got = self.around.around(Operation::Get, Block::MAX_LEN as u64, &attempt).await?;
         Ok(self.around.received(got))
@@ -216,7 +216,7 @@ impl<A: Around> Backend for Wrapped<A> {
         &self,
         cid: &Cid,
         is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
-    ) -> Result<Vec<Block>, BackendError> {
+    ) -> Result<Vec<Block>> {
         let attempt = || self.inner.get_neighbours(cid, is_wanted);
         let got = self.around.around(Operation::Get, 2 * Block::MAX_LEN as u64, &attempt).await?;
         let received = |Block { cid, data }| Block { cid, data: self.around.received(data) };
@@ -227,11 +227,11 @@ impl<A: Around> Backend for Wrapped<A> {
         !self.around.is_closed() && self.inner.needs_maintenance()
     }
 
-    async fn maintain(&self) -> Result<(), BackendError> {
+    async fn maintain(&self) -> Result<()> {
         self.around.around(Operation::Compact, 0, &|| self.inner.maintain()).await
     }
 
-    async fn repair_head(&self) -> Result<(), BackendError> {
+    async fn repair_head(&self) -> Result<()> {
         self.around.around(Operation::Compact, 0, &|| self.inner.repair_head()).await
     }
 
@@ -243,7 +243,7 @@ impl<A: Around> Backend for Wrapped<A> {
         self.inner.locked_until()
     }
 
-    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+    async fn run_trial(&self, trial: Trial) -> Result<bool> {
         self.inner.run_trial(trial).await
     }
 }

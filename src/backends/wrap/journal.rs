@@ -4,12 +4,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::around::{Around, Wrapped};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::operation::Operation;
 
 impl<A> Wrapped<A> {
-    fn inner_journal(&self) -> Result<&dyn JournalStore, BackendError> {
+    fn inner_journal(&self) -> Result<&dyn JournalStore> {
         let none = || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
         self.inner.journal().ok_or_else(none)
     }
@@ -25,7 +25,7 @@ impl<A: Around> JournalStore for Wrapped<A> {
         self.inner.journal()?.cipher()
     }
 
-    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         let inner = self.inner_journal()?;
         let attempt = || inner.create_segment(name, data.clone());
         self.around.around(Operation::PutName, data.len() as u64, &attempt).await
@@ -37,25 +37,25 @@ impl<A: Around> JournalStore for Wrapped<A> {
         offset: u64,
         data: Bytes,
         successor: &str,
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         let inner = self.inner_journal()?;
         let attempt = || inner.append_to_segment(name, offset, data.clone(), successor);
         self.around.around(Operation::PutName, data.len() as u64, &attempt).await
     }
 
-    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let inner = self.inner_journal()?;
         let read =
             self.around.around(Operation::Get, len, &|| inner.read_segment(name, len)).await?;
         Ok(read.map(|data| self.around.received(data)))
     }
 
-    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         let inner = self.inner_journal()?;
         self.around.around(Operation::Names, 0, &|| inner.list_segments()).await
     }
 
-    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete_segments(&self, names: &[String]) -> Result<()> {
         let inner = self.inner_journal()?;
         self.around.around(Operation::DeleteName, 0, &|| inner.delete_segments(names)).await
     }

@@ -7,7 +7,7 @@ use super::notes::Note;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{BackendRecord, ContentRecord, damaged, decode, encode};
 use crate::types::macros::component;
@@ -18,7 +18,7 @@ fn key(id: &BackendId) -> Vec<u8> {
 }
 
 /// Returns the `trusted_since` time of each backend. Rows that do not decode are skipped.
-pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince, MetadataError> {
+pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince> {
     let mut since = TrustedSince::new();
     reader.each(&[keys::BACKEND], |key, value| {
         let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
@@ -36,7 +36,7 @@ impl Tx<'_> {
         &mut self,
         before: Option<&ContentRecord>,
         after: Option<&ContentRecord>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let records = before.into_iter().chain(after);
         for copy in records.flat_map(ContentRecord::good_copies) {
             if !self.trusted_since.contains_key(&copy.backend) {
@@ -58,7 +58,7 @@ component! {
 }
 
 impl BackendRows {
-    pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>, MetadataError> {
+    pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>> {
         let rows = self.db.engine.snapshot()?.below(&[keys::BACKEND])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
@@ -68,11 +68,11 @@ impl BackendRows {
         rows.iter().map(row).collect()
     }
 
-    pub fn is_queue_paused(&self) -> Result<bool, MetadataError> {
+    pub fn is_queue_paused(&self) -> Result<bool> {
         Ok(self.db.engine.get(keys::PAUSED)?.is_some())
     }
 
-    pub fn set_queue_paused(&self, paused: bool) -> Result<(), MetadataError> {
+    pub fn set_queue_paused(&self, paused: bool) -> Result<()> {
         self.db.run(|tx| {
             if paused {
                 tx.inner.put(keys::PAUSED, &[1]);
@@ -85,11 +85,11 @@ impl BackendRows {
 
     /// Returns whether the local store was last recorded as a cache. In that mode no content record
     /// lists a local replica.
-    pub fn is_cache_noted(&self) -> Result<bool, MetadataError> {
+    pub fn is_cache_noted(&self) -> Result<bool> {
         Ok(self.db.engine.get(keys::CACHE)?.is_some())
     }
 
-    pub fn note_cache(&self, cache: bool) -> Result<(), MetadataError> {
+    pub fn note_cache(&self, cache: bool) -> Result<()> {
         self.db.run(|tx| {
             if cache {
                 tx.inner.put(keys::CACHE, &[1]);
@@ -103,11 +103,7 @@ impl BackendRows {
     /// Stores a backend's record, or deletes it if `record` is `None`. The backend's replicas must
     /// be removed before its record. If `trusted_since` changes, it must be later than the last
     /// check of every replica on the backend.
-    pub fn set_backend_record(
-        &self,
-        id: &BackendId,
-        record: Option<&BackendRecord>,
-    ) -> Result<(), MetadataError> {
+    pub fn set_backend_record(&self, id: &BackendId, record: Option<&BackendRecord>) -> Result<()> {
         self.db.run(|tx| {
             let before: Option<BackendRecord> = tx.get(&key(id))?;
             let since = |record: Option<&BackendRecord>| record.map(|record| record.trusted_since);

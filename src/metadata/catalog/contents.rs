@@ -9,7 +9,7 @@ use super::policy_set::merge_policies;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::journal::chain::Chain;
 use crate::metadata::keys;
 use crate::metadata::namespace::inodes::InodeEditor;
@@ -72,7 +72,7 @@ impl Tx<'_> {
         root: &Cid,
         before: Option<&ContentRecord>,
         after: &ContentRecord,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.count_content(before, Some(after))?;
         self.put(keys::of_cid(keys::CONTENT, root), after);
         Ok(())
@@ -92,7 +92,7 @@ impl Tx<'_> {
 
     /// Drops one reference to `root` at approximately `at_s`, and returns whether a backend holds a
     /// replica. At zero references the record stays for garbage collection but is no longer a pin.
-    pub(crate) fn release_content(&mut self, root: &Cid, at_s: i64) -> Result<bool, MetadataError> {
+    pub(crate) fn release_content(&mut self, root: &Cid, at_s: i64) -> Result<bool> {
         let Some(before) = self.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
             return Ok(false);
         };
@@ -113,10 +113,7 @@ impl Tx<'_> {
 
     /// Returns the root that recovery can fall back on if the file's newest content is lost: the
     /// current root if a backend holds it, otherwise the previously recorded fallback.
-    pub(crate) fn settled_content(
-        &self,
-        inode: &InodeRecord,
-    ) -> Result<Option<Cid>, MetadataError> {
+    pub(crate) fn settled_content(&self, inode: &InodeRecord) -> Result<Option<Cid>> {
         let Some(root) = inode.content else { return Ok(inode.former) };
         let record: Option<ContentRecord> = self.get(&keys::of_cid(keys::CONTENT, &root))?;
         let settled = record.is_some_and(|record| record.is_elsewhere());
@@ -129,7 +126,7 @@ impl Tx<'_> {
         root: &Cid,
         moment: &dyn Reader,
         now: Timestamp,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let key = keys::of_cid(keys::CONTENT, root);
         let before: Option<ContentRecord> = self.get(&key)?;
         if let Some(record) = before.as_ref().filter(|record| record.refs > 0) {
@@ -163,11 +160,7 @@ impl Tx<'_> {
     ///
     /// Unreferenced content is queued at `now` to have its replicas checked. Without `now`, this
     /// transaction has just released it, and its committed queue row returns.
-    pub(crate) fn retain_content(
-        &mut self,
-        root: &Cid,
-        now: Option<Timestamp>,
-    ) -> Result<bool, MetadataError> {
+    pub(crate) fn retain_content(&mut self, root: &Cid, now: Option<Timestamp>) -> Result<bool> {
         let Some(before) = self.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
             return Ok(false);
         };
@@ -195,7 +188,7 @@ impl Tx<'_> {
         root: &Cid,
         commit: &ContentCommit,
         new: bool,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let before: Option<ContentRecord> = self.get(&keys::of_cid(keys::CONTENT, root))?;
         let mut after =
             before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
@@ -249,7 +242,7 @@ impl Tx<'_> {
     }
 
     /// Records content that is stored, and that no file refers to yet.
-    pub(crate) fn put_unreferenced(&mut self, commit: &ContentCommit) -> Result<(), MetadataError> {
+    pub(crate) fn put_unreferenced(&mut self, commit: &ContentCommit) -> Result<()> {
         let Some(root) = &commit.root else { return Ok(()) };
         let before: Option<ContentRecord> = self.get(&keys::of_cid(keys::CONTENT, root))?;
         if before.as_ref().is_some_and(|record| record.refs > 0) {
@@ -269,7 +262,7 @@ impl Tx<'_> {
         before: &ContentRecord,
         row: Option<&QueueRecord>,
         change: &mut ContentChange<'_>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let mut after = before.clone();
         let mut new_row = row.cloned();
         change(root, &mut after, &mut new_row);
@@ -285,7 +278,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    fn commit_content(&mut self, commit: &ContentCommit) -> Result<bool, MetadataError> {
+    fn commit_content(&mut self, commit: &ContentCommit) -> Result<bool> {
         let before: InodeRecord = match self.inode(commit.ino) {
             Ok(inode) if inode.version == commit.version => inode,
             Ok(_) | Err(MetadataError::NotFound) => return Ok(false),
@@ -340,7 +333,7 @@ impl Catalog {
     ///
     /// Returns one flag per commit. The flag is false if the inode's version has changed, the inode
     /// was deleted, or shared content has lost its last reference.
-    pub fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>, MetadataError> {
+    pub fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>> {
         let mut done = Vec::with_capacity(commits.len());
         for page in commits.chunks(PAGE) {
             let flags: Result<Vec<bool>, _> =
@@ -351,7 +344,7 @@ impl Catalog {
     }
 
     /// Records the content of `commits` without attaching it to their files.
-    pub fn note_contents(&self, commits: &[ContentCommit]) -> Result<(), MetadataError> {
+    pub fn note_contents(&self, commits: &[ContentCommit]) -> Result<()> {
         commits.chunks(PAGE).try_for_each(|page| {
             self.db.run(|tx| page.iter().try_for_each(|commit| tx.put_unreferenced(commit)))
         })
@@ -359,11 +352,7 @@ impl Catalog {
 
     /// Attaches the block file of an imported directory, or without `commit`, detaches it together
     /// with the directory's origin. The commit's size and time are not used.
-    pub fn set_directory_blocks(
-        &self,
-        ino: Ino,
-        commit: Option<&ContentCommit>,
-    ) -> Result<(), MetadataError> {
+    pub fn set_directory_blocks(&self, ino: Ino, commit: Option<&ContentCommit>) -> Result<()> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             if let Some(root) = inode.content.take() {
@@ -383,7 +372,7 @@ impl Catalog {
     /// Prevents recovery from falling back on an empty file's earlier content. Call this before
     /// acknowledging the file at a durability level above the local disk. Has no effect on a file
     /// with content.
-    pub fn settle_empty(&self, ino: Ino) -> Result<(), MetadataError> {
+    pub fn settle_empty(&self, ino: Ino) -> Result<()> {
         self.inodes.update_inode(ino, &mut |inode| {
             if inode.content.is_none() {
                 inode.former = Some(cid::of_nothing());
@@ -393,11 +382,11 @@ impl Catalog {
         Ok(())
     }
 
-    pub fn content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError> {
+    pub fn content(&self, root: &Cid) -> Result<Option<ContentRecord>> {
         self.db.row(&keys::of_cid(keys::CONTENT, root))
     }
 
-    pub fn queue_row(&self, root: &Cid) -> Result<Option<QueueRecord>, MetadataError> {
+    pub fn queue_row(&self, root: &Cid) -> Result<Option<QueueRecord>> {
         self.db.row(&keys::of_cid(keys::QUEUE, root))
     }
 
@@ -405,15 +394,11 @@ impl Catalog {
         &self,
         after: Option<&Cid>,
         limit: usize,
-    ) -> Result<Vec<(Cid, ContentRecord)>, MetadataError> {
+    ) -> Result<Vec<(Cid, ContentRecord)>> {
         cid_page(self.db.engine.snapshot()?.as_ref(), keys::CONTENT, after, limit)
     }
 
-    pub fn queue_page(
-        &self,
-        after: Option<&Cid>,
-        limit: usize,
-    ) -> Result<Vec<(Cid, QueueRecord)>, MetadataError> {
+    pub fn queue_page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, QueueRecord)>> {
         cid_page(self.db.engine.snapshot()?.as_ref(), keys::QUEUE, after, limit)
     }
 
@@ -421,11 +406,7 @@ impl Catalog {
     ///
     /// Missing records are skipped, `refs` is never changed, and unreferenced content gets no queue
     /// row. After a conflict, `change` may run again for the same root with the current rows.
-    pub fn update_contents(
-        &self,
-        roots: &[Cid],
-        change: &mut ContentChange<'_>,
-    ) -> Result<(), MetadataError> {
+    pub fn update_contents(&self, roots: &[Cid], change: &mut ContentChange<'_>) -> Result<()> {
         for page in roots.chunks(PAGE) {
             self.db.run(|tx| {
                 for root in page {
@@ -443,10 +424,7 @@ impl Catalog {
         Ok(())
     }
 
-    pub fn update_all_contents(
-        &self,
-        change: &mut ContentChange<'_>,
-    ) -> Result<u64, MetadataError> {
+    pub fn update_all_contents(&self, change: &mut ContentChange<'_>) -> Result<u64> {
         let mut after = None;
         let mut count = 0;
         loop {
@@ -462,7 +440,7 @@ impl Catalog {
     pub fn each_content(
         &self,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.db.engine.snapshot()?.try_scan(&[keys::CONTENT], &[keys::CONTENT + 1], |key, value| {
             let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
             Ok(visit(&cid, &decode(key, value)?))
@@ -474,11 +452,7 @@ impl Catalog {
     ///
     /// Deletes the record if no backend holds a replica, or if it has had no local replica since
     /// before `oldest_s`. Returns the number of deleted records.
-    pub fn remove_unreferenced(
-        &self,
-        roots: &[Cid],
-        (now_s, oldest_s): (i64, i64),
-    ) -> Result<u64, MetadataError> {
+    pub fn remove_unreferenced(&self, roots: &[Cid], (now_s, oldest_s): (i64, i64)) -> Result<u64> {
         let mut removed = 0;
         for page in roots.chunks(PAGE) {
             removed += self.db.run(|tx| {
@@ -508,11 +482,7 @@ impl Catalog {
 
     /// Records read times, in seconds, on records that are at least `apart_s` out of date. The rows
     /// are not marked dirty, because a read does not justify a checkpoint.
-    pub fn set_contents_read(
-        &self,
-        times: &[(Cid, i64)],
-        apart_s: i64,
-    ) -> Result<(), MetadataError> {
+    pub fn set_contents_read(&self, times: &[(Cid, i64)], apart_s: i64) -> Result<()> {
         self.db.run(|tx| {
             for (root, at_s) in times {
                 let key = keys::of_cid(keys::CONTENT, root);
@@ -529,7 +499,7 @@ impl Catalog {
         })
     }
 
-    pub fn forget_backend(&self, backend: &BackendId) -> Result<u64, MetadataError> {
+    pub fn forget_backend(&self, backend: &BackendId) -> Result<u64> {
         self.update_all_contents(&mut |_, record, _| {
             record.copies.retain(|copy| copy.backend != *backend);
         })
@@ -556,7 +526,7 @@ impl Catalog {
     }
 
     /// Like `RestorePoints::is_stored`, without the versions that must be rebuilt first.
-    pub fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool, MetadataError> {
+    pub fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool> {
         let Some(record) = self.content(root)? else { return Ok(false) };
         if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
             return Ok(true);
@@ -572,7 +542,7 @@ fn cid_page<T: Stored>(
     table: u8,
     after: Option<&Cid>,
     limit: usize,
-) -> Result<Vec<(Cid, T)>, MetadataError> {
+) -> Result<Vec<(Cid, T)>> {
     let start = after.map_or(vec![table], |cid| [keys::of_cid(table, cid), vec![0]].concat());
     let mut rows = Vec::new();
     reader.scan(&start, &[table + 1], &mut |key, value| {

@@ -10,7 +10,7 @@ use super::coverage::{Coverage, FileCoverage, Holders, Tally};
 use super::notes::Note;
 use super::stats::Stats;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, decode, encode};
 use crate::types::BackendId;
@@ -55,7 +55,7 @@ impl Catalog {
     }
 
     /// Saves the table, so that the next open needs no scan unless a content record changes first.
-    pub fn save_coverage(&self) -> Result<(), MetadataError> {
+    pub fn save_coverage(&self) -> Result<()> {
         let (stats, coverage) = {
             let commit_state = self.db.commit_state.lock();
             (commit_state.stats.clone(), commit_state.coverage.clone())
@@ -66,7 +66,7 @@ impl Catalog {
     }
 
     /// Loads the saved table, or recounts it. No transaction may run meanwhile.
-    pub fn open_coverage(&self) -> Result<(), MetadataError> {
+    pub fn open_coverage(&self) -> Result<()> {
         let fingerprint = self.fingerprint(&self.db.stats())?;
         let coverage = match self.notes.read::<SavedCoverage>(&Note::Coverage) {
             Ok(Some(saved)) if saved.fingerprint == fingerprint => {
@@ -79,7 +79,7 @@ impl Catalog {
         Ok(())
     }
 
-    fn count_coverage(&self) -> Result<Coverage, MetadataError> {
+    fn count_coverage(&self) -> Result<Coverage> {
         let snapshot = self.db.engine.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut coverage = Coverage::default();
@@ -96,7 +96,7 @@ impl Catalog {
 
     /// Returns a hash that changes with every checkpoint and every replica update (the counters
     /// include the time of the latest one).
-    fn fingerprint(&self, stats: &Stats) -> Result<u64, MetadataError> {
+    fn fingerprint(&self, stats: &Stats) -> Result<u64> {
         let mut bytes = encode(stats);
         bytes.extend(self.db.engine.get(keys::CHECKPOINT)?.unwrap_or_default());
         Ok(xxhash_rust::xxh3::xxh3_64(&bytes))

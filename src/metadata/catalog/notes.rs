@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::database::Database;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::types::BackendId;
@@ -91,28 +91,28 @@ component! {
 
 impl Notes {
     /// Reads a note; `None` if it was never written.
-    pub fn read<T: DeserializeOwned>(&self, note: &Note<'_>) -> Result<Option<T>, MetadataError> {
+    pub fn read<T: DeserializeOwned>(&self, note: &Note<'_>) -> Result<Option<T>> {
         let key = note.key();
         let value = self.stored_note(&key)?.map(|json| serde_json::from_slice(&json));
         value.transpose().map_err(|error| damaged(&key, error.to_string()))
     }
 
     /// Writes a note. It becomes durable with the next sync of the engine.
-    pub fn write(&self, note: &Note<'_>, value: &impl Serialize) -> Result<(), MetadataError> {
+    pub fn write(&self, note: &Note<'_>, value: &impl Serialize) -> Result<()> {
         let key = note.key();
         let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
         self.store_note(&key, &json)
     }
 
     /// Deletes notes in one transaction.
-    pub fn remove(&self, notes: &[Note<'_>]) -> Result<(), MetadataError> {
+    pub fn remove(&self, notes: &[Note<'_>]) -> Result<()> {
         self.db.run(|tx| {
             notes.iter().for_each(|note| tx.inner.delete(&note.key()));
             Ok(())
         })
     }
 
-    fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {
+    fn store_note(&self, key: &[u8], json: &[u8]) -> Result<()> {
         let record = encode(&NoteRecord { json: json.to_vec() });
         self.db.run(|tx| {
             tx.inner.put(key, &record);
@@ -120,24 +120,24 @@ impl Notes {
         })
     }
 
-    fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let value = self.db.engine.get(key)?;
         value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
     }
 
-    pub fn store_alarms(&self, json: &[u8]) -> Result<(), MetadataError> {
+    pub fn store_alarms(&self, json: &[u8]) -> Result<()> {
         self.store_note(keys::ALARMS, json)
     }
 
-    pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>> {
         self.stored_note(keys::ALARMS)
     }
 
-    pub fn store_spending(&self, json: &[u8]) -> Result<(), MetadataError> {
+    pub fn store_spending(&self, json: &[u8]) -> Result<()> {
         self.store_note(keys::SPENT, json)
     }
 
-    pub fn stored_spending(&self) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn stored_spending(&self) -> Result<Option<Vec<u8>>> {
         self.stored_note(keys::SPENT)
     }
 }

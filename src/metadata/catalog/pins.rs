@@ -7,7 +7,7 @@ use super::contents::Catalog;
 use super::stats::StatsDelta;
 use crate::metadata::database::Tx;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
 use crate::types::{BackendId, Cid, cid};
@@ -302,7 +302,7 @@ impl Tx<'_> {
 impl Catalog {
     /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
     /// with its index key. An empty page marks the end.
-    pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>, MetadataError> {
+    pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>> {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
@@ -324,7 +324,7 @@ impl Catalog {
         after: Option<&[u8]>,
         (limit, max_examined): (usize, usize),
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
-    ) -> Result<PinPage, MetadataError> {
+    ) -> Result<PinPage> {
         let mut page = PinPage::default();
         let snapshot = self.db.engine.snapshot()?;
         let reader = snapshot.as_ref();
@@ -368,7 +368,7 @@ impl Catalog {
 
     /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
     /// counts by state. An interrupted build restarts from the beginning.
-    pub fn build_pin_indexes(&self) -> Result<StatsDelta, MetadataError> {
+    pub fn build_pin_indexes(&self) -> Result<StatsDelta> {
         let since = backends::trusted_since(self.db.engine.snapshot()?.as_ref())?;
         let pins = self.db.stats().pins;
         tracing::info!(pins, "upgrading an older volume: building the pin indexes");

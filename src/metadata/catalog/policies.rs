@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
 use crate::types::Ino;
@@ -33,11 +33,11 @@ component! {
 }
 
 impl PolicyRows {
-    fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
+    fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         self.db.engine.snapshot()?.below(&[table])
     }
 
-    pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError> {
+    pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
@@ -46,7 +46,7 @@ impl PolicyRows {
         self.rows_of(keys::POLICY)?.iter().map(row).collect()
     }
 
-    pub fn keep_policy(&self, number: u32, expression: &str) -> Result<(), MetadataError> {
+    pub fn keep_policy(&self, number: u32, expression: &str) -> Result<()> {
         let row = PolicyRecord { expression: expression.to_owned() };
         self.db.run(|tx| {
             tx.inner.put(&key(number), &encode(&row));
@@ -56,7 +56,7 @@ impl PolicyRows {
 
     /// Sets an inode's policy and requests a walk in the same transaction. An empty policy inherits
     /// from the parent.
-    pub fn set_policy(&self, ino: Ino, text: &str) -> Result<InodeRecord, MetadataError> {
+    pub fn set_policy(&self, ino: Ino, text: &str) -> Result<InodeRecord> {
         self.db.run(|tx| {
             let before = tx.inode(ino)?;
             let inode = InodeRecord { policy: text.to_owned(), ..before.clone() };
@@ -67,14 +67,14 @@ impl PolicyRows {
         })
     }
 
-    pub fn request_walk(&self, ino: Ino) -> Result<(), MetadataError> {
+    pub fn request_walk(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| {
             tx.request_walk(ino);
             Ok(())
         })
     }
 
-    pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>, MetadataError> {
+    pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let ino = keys::number_in(key).ok_or_else(|| damaged(key, "invalid inode number"))?;
             Ok((Ino(ino), decode(key, value)?))
@@ -82,7 +82,7 @@ impl PolicyRows {
         self.rows_of(keys::WALK)?.iter().map(row).collect()
     }
 
-    pub fn walk_done(&self, ino: Ino, token: u64) -> Result<(), MetadataError> {
+    pub fn walk_done(&self, ino: Ino, token: u64) -> Result<()> {
         let key = keys::number(keys::WALK, ino.0);
         self.db.run(|tx| {
             if tx.get::<u64>(&key)? == Some(token) {
@@ -92,14 +92,14 @@ impl PolicyRows {
         })
     }
 
-    pub fn noted_policies(&self) -> Result<Option<u64>, MetadataError> {
+    pub fn noted_policies(&self) -> Result<Option<u64>> {
         let row = self.db.engine.get(keys::POLICIES)?;
         row.map(|value| decode(keys::POLICIES, &value)).transpose()
     }
 
     /// Records that the configured policies identified by `mark` have been applied to all pins.
     /// This makes a checkpoint due, because the manifest includes the policies.
-    pub fn note_policies(&self, mark: u64) -> Result<(), MetadataError> {
+    pub fn note_policies(&self, mark: u64) -> Result<()> {
         self.db.run(|tx| {
             tx.inner.put(keys::POLICIES, &encode(&mark));
             tx.marked.push(keys::inode(Ino::ROOT));
@@ -107,10 +107,7 @@ impl PolicyRows {
         })
     }
 
-    pub fn each_policy(
-        &self,
-        visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    pub fn each_policy(&self, visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>) -> Result<()> {
         self.each_inode(&mut |ino, inode| {
             if inode.policy.is_empty() {
                 ControlFlow::Continue(())
@@ -124,7 +121,7 @@ impl PolicyRows {
     pub fn each_inode(
         &self,
         visit: &mut dyn FnMut(Ino, &InodeRecord) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.db.engine.snapshot()?.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
             Ok(visit(Ino(keys::number_in(key).unwrap_or_default()), &decode(key, value)?))
         })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{StagedRecord, damaged, decode, encode};
 use crate::types::Ino;
@@ -17,7 +17,7 @@ fn leaf_key(ino: Ino, leaf: u64) -> Vec<u8> {
 
 impl Tx<'_> {
     /// Removes the staged record and its bitmaps.
-    pub(crate) fn remove_staged(&mut self, ino: Ino) -> Result<(), MetadataError> {
+    pub(crate) fn remove_staged(&mut self, ino: Ino) -> Result<()> {
         let header = keys::number(keys::STAGED, ino.0);
         // Most files have no staged record, and a point lookup is cheaper than a scan.
         if self.inner.get(&header)?.is_some() {
@@ -39,7 +39,7 @@ component! {
 impl StagedRows {
     /// Records the staged bytes that are durable in the staging file. Replaces the previous record,
     /// writing only the bitmaps that changed.
-    pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
+    pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<()> {
         self.db.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
@@ -63,7 +63,7 @@ impl StagedRows {
 
     /// Like [`Self::put_staged`], but updates only the leaves in `staged.pages`; an empty
     /// entry deletes its leaf. The cost is proportional to the change, not to the file size.
-    pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
+    pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<()> {
         self.db.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
@@ -81,13 +81,13 @@ impl StagedRows {
         })
     }
 
-    pub fn delete_staged(&self, ino: Ino) -> Result<(), MetadataError> {
+    pub fn delete_staged(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| tx.remove_staged(ino))
     }
 
     /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
     /// the leaf has no row, and `None` if there is no staged record.
-    pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>> {
         let snapshot = self.db.engine.snapshot()?;
         if snapshot.get(&keys::number(keys::STAGED, ino.0))?.is_none() {
             return Ok(None);
@@ -95,7 +95,7 @@ impl StagedRows {
         Ok(Some(snapshot.get(&leaf_key(ino, leaf))?.unwrap_or_default()))
     }
 
-    pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>, MetadataError> {
+    pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>> {
         let mut found = Vec::new();
         self.db.engine.snapshot()?.each(&[keys::STAGED], |key, value| {
             if keys::second_number_in(key) == Some(leaf) {
@@ -105,7 +105,7 @@ impl StagedRows {
         Ok(found)
     }
 
-    pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>, MetadataError> {
+    pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>> {
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
         self.db.engine.snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
             let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };

@@ -18,7 +18,7 @@ use crate::metadata::database::{OpenTransaction, SideEffects, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::journal::chain::Chain;
 use crate::metadata::keys;
 use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
@@ -82,7 +82,7 @@ pub(crate) struct PreparedUpdate<'n> {
 impl PreparedUpdate<'_> {
     /// # Errors
     /// `Contended` if one of its rows has changed since it was prepared.
-    pub fn commit(self) -> Result<(), MetadataError> {
+    pub fn commit(self) -> Result<()> {
         let Self { loader, begun, effects, changes_points } = self;
         if loader.db.commit(&mut loader.db.commit_state.lock(), begun, &effects)? != Commit::Done {
             return Err(MetadataError::Contended);
@@ -115,10 +115,7 @@ struct BaseRows(Peekable<Rows>);
 
 impl BaseRows {
     /// Returns the next row if its key is at most `limit`.
-    fn next_until(
-        &mut self,
-        limit: Option<&[u8]>,
-    ) -> Result<Option<(Vec<u8>, Change)>, MetadataError> {
+    fn next_until(&mut self, limit: Option<&[u8]>) -> Result<Option<(Vec<u8>, Change)>> {
         let key = self.0.peek().and_then(|row| key_of(row.as_ref().ok()?));
         if key.as_deref().zip(limit).is_some_and(|(key, limit)| key > limit) {
             return Ok(None);
@@ -141,7 +138,7 @@ struct RowWriter<'w, 't> {
 }
 
 impl RowWriter<'_, '_> {
-    fn write(&mut self, key: &[u8], change: &Change) -> Result<(), MetadataError> {
+    fn write(&mut self, key: &[u8], change: &Change) -> Result<()> {
         match change {
             Change::Inode(ino, new) => self.inode(key, *ino, new.as_ref()),
             Change::Dentry(parent, name, new) => self.dentry(key, *parent, name, new.as_ref()),
@@ -158,12 +155,7 @@ impl RowWriter<'_, '_> {
         }
     }
 
-    fn inode(
-        &mut self,
-        key: &[u8],
-        ino: Ino,
-        new: Option<&InodeRecord>,
-    ) -> Result<(), MetadataError> {
+    fn inode(&mut self, key: &[u8], ino: Ino, new: Option<&InodeRecord>) -> Result<()> {
         let old: Option<InodeRecord> = self.tx.get(key)?;
         if !ino.is_frozen() {
             self.tx.delta.inode(old.as_ref(), new);
@@ -186,7 +178,7 @@ impl RowWriter<'_, '_> {
         parent: Ino,
         name: &Name,
         new: Option<&DentryRecord>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let position = |cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
         if let Some(old) = self.tx.get::<DentryRecord>(key)?
             && !self.positions.contains(&(parent, old.cookie))
@@ -202,7 +194,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    fn xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<(), MetadataError> {
+    fn xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<()> {
         if let Some(file) = Chain::ino_of(key) {
             let chain = new.map(|value| Chain::decode(key, value)).transpose()?;
             self.tx.journal.chains.push((file, chain));
@@ -216,12 +208,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    fn content(
-        &mut self,
-        key: &[u8],
-        root: &Cid,
-        new: Option<&ContentRecord>,
-    ) -> Result<(), MetadataError> {
+    fn content(&mut self, key: &[u8], root: &Cid, new: Option<&ContentRecord>) -> Result<()> {
         let old: Option<ContentRecord> = self.tx.get(key)?;
         let new = new.map(|new| localized(new, old.as_ref()));
         let queue_key = keys::of_cid(keys::QUEUE, root);
@@ -238,7 +225,7 @@ impl RowWriter<'_, '_> {
     }
 
     /// Returns whether the stored row already equals the writer's.
-    fn has(&self, key: &[u8], value: &[u8], theirs: &Change) -> Result<bool, MetadataError> {
+    fn has(&self, key: &[u8], value: &[u8], theirs: &Change) -> Result<bool> {
         Ok(match (change_of(key, Some(value))?, theirs) {
             (Some(Change::Content(_, Some(ours))), Change::Content(_, Some(theirs))) => {
                 !self.has_queue && localized(theirs, Some(&ours)) == ours
@@ -248,7 +235,7 @@ impl RowWriter<'_, '_> {
     }
 
     /// Writes the differences between the tree and a base, except for the rows in `newer`.
-    fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<(), MetadataError> {
+    fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<()> {
         let engine = self.tx.db.engine.as_ref();
         for (prefix, table) in TABLES {
             let mut theirs = BaseRows(read_table(base, table)?.peekable());
@@ -279,7 +266,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    fn apply(&mut self, update: &TreeUpdate<'_>) -> Result<(), MetadataError> {
+    fn apply(&mut self, update: &TreeUpdate<'_>) -> Result<()> {
         if let Some(base) = update.base {
             self.match_base(base, &update.rows)?;
         }
@@ -306,7 +293,7 @@ impl Loader {
         &self,
         update: &TreeUpdate<'_>,
         changing: &dyn Fn(Ino),
-    ) -> Result<PreparedUpdate<'_>, MetadataError> {
+    ) -> Result<PreparedUpdate<'_>> {
         self.db.engine.admit()?;
         let is_large = update.base.is_some() || update.rows.rows.len() > MAX_LOGGED_ROWS;
         let mut begun = if is_large { self.begin_bulk()? } else { self.db.begin()? };
@@ -329,7 +316,7 @@ impl Loader {
     }
 
     /// Sets the newest checkpoint that was started, which may be lower than before.
-    pub fn reset_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
+    pub fn reset_checkpoint(&self, sequence: u64) -> Result<()> {
         self.db.run(|tx| {
             tx.inner.put(keys::CHECKPOINT, &encode(&sequence));
             Ok(())
@@ -338,7 +325,7 @@ impl Loader {
 
     /// Rebuilds what updates do not maintain, so that this machine can write. New inode numbers start
     /// `ino_gap` above the highest known one, because the previous writer may have used more.
-    pub fn make_writable(&self, ino_gap: u64) -> Result<(), MetadataError> {
+    pub fn make_writable(&self, ino_gap: u64) -> Result<()> {
         if self.notes.read::<bool>(&Note::StaleLinks)?.is_some() {
             self.delete_parent_rows()?;
             self.count_links()?;
@@ -362,7 +349,7 @@ impl Loader {
         Ok(())
     }
 
-    fn delete_parent_rows(&self) -> Result<(), MetadataError> {
+    fn delete_parent_rows(&self) -> Result<()> {
         let mut start = vec![keys::PARENT];
         loop {
             let mut page =

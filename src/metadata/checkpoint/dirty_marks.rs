@@ -13,7 +13,7 @@ use crate::metadata::database::Database;
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::{Engine, Reader};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::journal::tracker::JournalCover;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
@@ -37,11 +37,8 @@ pub struct MarkToken {
 }
 
 /// Decodes a row into a [`Change`]. Returns `None` for tables that are not checkpointed.
-pub(in crate::metadata) fn change_of(
-    key: &[u8],
-    value: Option<&[u8]>,
-) -> Result<Option<Change>, MetadataError> {
-    fn row<T: Stored>(key: &[u8], value: Option<&[u8]>) -> Result<Option<T>, MetadataError> {
+pub(in crate::metadata) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Option<Change>> {
+    fn row<T: Stored>(key: &[u8], value: Option<&[u8]>) -> Result<Option<T>> {
         value.map(|value| decode(key, value)).transpose()
     }
     let short = || damaged(key, "the key is too short");
@@ -63,13 +60,13 @@ pub(in crate::metadata) fn change_of(
 }
 
 /// Returns the first epoch at or after `from` that has marks.
-fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>, MetadataError> {
+fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>> {
     let first = reader.first(&keys::number(keys::MARK, from), &[keys::MARK + 1])?;
     Ok(first.and_then(|(key, _)| keys::number_in(key.as_slice())))
 }
 
 /// Returns the epochs that have marks: normally one, plus one per failed checkpoint.
-fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>, MetadataError> {
+fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>> {
     let mut epochs = Vec::new();
     let mut at = from;
     while let Some(epoch) = next_epoch(reader, at)? {
@@ -80,7 +77,7 @@ fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>, MetadataError> {
 }
 
 /// Returns the highest epoch that has marks, or `taken` if there is none.
-pub(crate) fn last_epoch(engine: &dyn Engine, taken: u64) -> Result<u64, MetadataError> {
+pub(crate) fn last_epoch(engine: &dyn Engine, taken: u64) -> Result<u64> {
     Ok(epochs(engine.snapshot()?.as_ref(), taken)?.last().copied().unwrap_or(taken))
 }
 
@@ -88,8 +85,8 @@ pub(crate) fn last_epoch(engine: &dyn Engine, taken: u64) -> Result<u64, Metadat
 fn visit_marked(
     reader: &dyn Reader,
     epochs: &[u64],
-    visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
-) -> Result<(), MetadataError> {
+    visit: &mut dyn FnMut(Change) -> Result<()>,
+) -> Result<()> {
     for (index, epoch) in epochs.iter().enumerate() {
         let later = &epochs[index + 1..];
         let end = keys::end_of(&keys::number(keys::MARK, *epoch));
@@ -136,7 +133,7 @@ impl DirtyMarks {
         &self,
         tables: &[Table],
         visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let mut kinds: Vec<u8> = Vec::new();
         for table in tables {
             let kind = match table {
@@ -179,8 +176,8 @@ impl DirtyMarks {
     pub fn snapshot_rows(
         &self,
         only_marked: bool,
-        visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
-    ) -> Result<MarkToken, MetadataError> {
+        visit: &mut dyn FnMut(Change) -> Result<()>,
+    ) -> Result<MarkToken> {
         let since = {
             let commit_state = self.db.commit_state.lock();
             // A base replaces the preceding deltas, so it must include their events.
@@ -201,8 +198,8 @@ impl DirtyMarks {
     pub fn rows_since(
         &self,
         since: &MarkToken,
-        visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
-    ) -> Result<MarkToken, MetadataError> {
+        visit: &mut dyn FnMut(Change) -> Result<()>,
+    ) -> Result<MarkToken> {
         self.take_rows(since, true, visit)
     }
 
@@ -210,8 +207,8 @@ impl DirtyMarks {
         &self,
         since: &MarkToken,
         only_marked: bool,
-        visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
-    ) -> Result<MarkToken, MetadataError> {
+        visit: &mut dyn FnMut(Change) -> Result<()>,
+    ) -> Result<MarkToken> {
         let (mut snapshot, mut token) = {
             let mut commit_state = self.db.commit_state.lock();
             // Changes after this snapshot are marked in the next epoch.
@@ -256,7 +253,7 @@ impl DirtyMarks {
     /// Records that checkpoint `sequence` is about to be written. [`Self::snapshot_rows`]
     /// makes the record durable, so the database knows the number of every existing checkpoint
     /// unless it has lost acknowledged writes.
-    pub fn note_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
+    pub fn note_checkpoint(&self, sequence: u64) -> Result<()> {
         self.db.run(|tx| {
             let known = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
             tx.inner.put(keys::CHECKPOINT, &encode(&known.max(sequence)));
@@ -264,14 +261,14 @@ impl DirtyMarks {
         })
     }
 
-    pub fn noted_checkpoint(&self) -> Result<u64, MetadataError> {
+    pub fn noted_checkpoint(&self) -> Result<u64> {
         let value = self.db.engine.get(keys::CHECKPOINT)?;
         value.map_or(Ok(0), |value| decode(keys::CHECKPOINT, &value))
     }
 
     /// Clears the marks covered by `token`. Call this once the checkpoint is durable. Rows that
     /// changed again are marked in a later epoch and stay dirty.
-    pub fn clear_marks(&self, token: &MarkToken) -> Result<(), MetadataError> {
+    pub fn clear_marks(&self, token: &MarkToken) -> Result<()> {
         let taken = self.db.commit_state.lock().marks_taken;
         let end = keys::number(keys::MARK, token.epoch);
         if !self.db.engine.expire(&[keys::MARK], &end) {
@@ -288,7 +285,7 @@ impl DirtyMarks {
         Ok(())
     }
 
-    fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<(), MetadataError> {
+    fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<()> {
         loop {
             let mut page = self.db.engine.snapshot()?.key_page(&start, end, PAGE)?;
             // Marks of past epochs are never written again, so these deletions cannot conflict.
@@ -303,7 +300,7 @@ impl DirtyMarks {
         }
     }
 
-    pub fn has_marks(&self) -> Result<bool, MetadataError> {
+    pub fn has_marks(&self) -> Result<bool> {
         let taken = {
             let commit_state = self.db.commit_state.lock();
             MarkToken {
@@ -316,7 +313,7 @@ impl DirtyMarks {
         self.has_changed_since(&taken)
     }
 
-    pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool, MetadataError> {
+    pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool> {
         let events = self.db.commit_state.lock().event > token.events;
         Ok(events || next_epoch(self.db.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
@@ -324,7 +321,7 @@ impl DirtyMarks {
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
     /// and before the snapshot of `until` if one is given. Events, replica states and restore points
     /// do not count.
-    pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool, MetadataError> {
+    pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool> {
         let taken = self.db.commit_state.lock().marks_taken;
         let snapshot = self.db.engine.snapshot()?;
         for epoch in epochs(snapshot.as_ref(), taken)? {
@@ -342,7 +339,7 @@ impl DirtyMarks {
         Ok(false)
     }
 
-    pub fn mark_count(&self) -> Result<u64, MetadataError> {
+    pub fn mark_count(&self) -> Result<u64> {
         let taken = self.db.commit_state.lock().marks_taken;
         let mut count = 0;
         let start = keys::number(keys::MARK, taken);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::types::{Cid, Timestamp, VolumeId, WriterId};
 
 /// The newest manifest format. Format 2 adds `policies`. Format 3 marks a tree with snapshots, from
@@ -93,7 +93,7 @@ impl Manifest {
     ///
     /// # Errors
     /// Fails with `Checkpoint`.
-    pub fn encode(&self) -> Result<Vec<u8>, MetadataError> {
+    pub fn encode(&self) -> Result<Vec<u8>> {
         serde_json::to_vec_pretty(self)
             .map_err(|e| MetadataError::Checkpoint(format!("manifest: {e}")))
     }
@@ -103,7 +103,7 @@ impl Manifest {
     ///
     /// # Errors
     /// Fails with `TooNew` or `Checkpoint`.
-    pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
@@ -136,7 +136,7 @@ impl Manifest {
     ///
     /// # Errors
     /// Fails with `Checkpoint` if a CID does not parse.
-    pub fn roots(&self) -> Result<Vec<Cid>, MetadataError> {
+    pub fn roots(&self) -> Result<Vec<Cid>> {
         let parse = |file: &FileEntry| {
             file.cid.parse().map_err(|e| {
                 MetadataError::Checkpoint(format!(

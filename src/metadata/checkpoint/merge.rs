@@ -7,7 +7,7 @@ use super::apply::key_of;
 use super::change::Change;
 use super::read::read_delta;
 use super::write::DeltaWriter;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 
 /// The latest rows of consecutive deltas, including deletions, and all their events.
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(crate) struct MergedDeltas {
 
 impl MergedDeltas {
     /// Adds a delta that is newer than those added before.
-    pub fn add(&mut self, path: &Path) -> Result<(), MetadataError> {
+    pub fn add(&mut self, path: &Path) -> Result<()> {
         for change in read_delta(path)? {
             match key_of(&change) {
                 Some(key) => drop(self.rows.insert(key, change)),
@@ -32,10 +32,8 @@ impl MergedDeltas {
     pub fn write_with<T>(
         mut self,
         writer: &mut DeltaWriter,
-        newer: impl FnOnce(
-            &mut dyn FnMut(Change) -> Result<(), MetadataError>,
-        ) -> Result<T, MetadataError>,
-    ) -> Result<T, MetadataError> {
+        newer: impl FnOnce(&mut dyn FnMut(Change) -> Result<()>) -> Result<T>,
+    ) -> Result<T> {
         self.events.iter().try_for_each(|event| writer.push(event))?;
         let result = newer(&mut |change| {
             if !self.rows.is_empty()

@@ -12,13 +12,13 @@ use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchR
 
 use super::change::Change;
 use super::tables::{Cell, Kind, Row, Table, change_of, copy_of};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::ContentRecord;
 use crate::types::{Cid, Ino, Name};
 
 /// A stream of checkpoint rows.
-pub type Rows = Box<dyn Iterator<Item = Result<Change, MetadataError>>>;
+pub type Rows = Box<dyn Iterator<Item = Result<Change>>>;
 
 /// Rows decoded per batch.
 const BATCH_ROWS: usize = 1024;
@@ -35,7 +35,7 @@ fn open(
     path: &Path,
     wanted: &dyn Fn(&str) -> bool,
     batch_rows: usize,
-) -> Result<ParquetRecordBatchReader, MetadataError> {
+) -> Result<ParquetRecordBatchReader> {
     let file = File::open(path)?;
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(|e| damaged(path, e))?;
     let fields = builder.schema().fields().iter().enumerate();
@@ -78,12 +78,12 @@ fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<
 }
 
 /// Streams the decoded rows of one table file.
-fn table_rows<T, F: Fn(Row<'_>) -> Result<T, MetadataError>>(
+fn table_rows<T, F: Fn(Row<'_>) -> Result<T>>(
     path: &Path,
     table: Table,
     batch_rows: usize,
     decode: F,
-) -> Result<impl Iterator<Item = Result<T, MetadataError>> + use<T, F>, MetadataError> {
+) -> Result<impl Iterator<Item = Result<T>> + use<T, F>> {
     let path = path.to_owned();
     let rows = open(&path, &|_| true, batch_rows)?.flat_map(move |batch| {
         let batch = match batch {
@@ -102,11 +102,7 @@ fn table_rows<T, F: Fn(Row<'_>) -> Result<T, MetadataError>>(
 }
 
 /// Reads the file of one table, decoding `batch_rows` rows at a time.
-pub(crate) fn read_table_in_batches(
-    path: &Path,
-    table: Table,
-    batch_rows: usize,
-) -> Result<Rows, MetadataError> {
+pub(crate) fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize) -> Result<Rows> {
     Ok(Box::new(table_rows(path, table, batch_rows, move |row| change_of(table, true, row))?))
 }
 
@@ -114,7 +110,7 @@ pub(crate) fn read_table_in_batches(
 ///
 /// # Errors
 /// Fails with `Io` or `Checkpoint`.
-pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
+pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
     let path = dir.join(format!("{}.parquet", table.name()));
     let mut rows = table_rows(&path, table, BATCH_ROWS, move |row| change_of(table, true, row))?;
     if table != Table::Contents {
@@ -145,11 +141,11 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
 ///
 /// # Errors
 /// Fails with `Io` or `Checkpoint`.
-pub fn read_delta(path: &Path) -> Result<Vec<Change>, MetadataError> {
+pub fn read_delta(path: &Path) -> Result<Vec<Change>> {
     read_delta_of(path, &Table::ALL)
 }
 
-fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>, MetadataError> {
+fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
     let wants =
         |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
     let mut changes: Vec<Change> = Vec::new();
@@ -197,8 +193,7 @@ fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>, MetadataE
 pub fn load_events(
     base: &Path,
     deltas: Vec<PathBuf>,
-) -> Result<impl Iterator<Item = Result<(u64, EventRecord), MetadataError>> + use<>, MetadataError>
-{
+) -> Result<impl Iterator<Item = Result<(u64, EventRecord)>> + use<>> {
     let of = |change| match change {
         Ok(Change::Event(number, event)) => Some(Ok((number, event))),
         Ok(_) => None,
@@ -235,7 +230,7 @@ fn key_of(change: &Change) -> Option<Key> {
 ///
 /// # Errors
 /// Fails with `Io` or `Checkpoint`.
-pub fn load_checkpoint(base: &Path, deltas: &[PathBuf]) -> Result<Rows, MetadataError> {
+pub fn load_checkpoint(base: &Path, deltas: &[PathBuf]) -> Result<Rows> {
     load_tables(base, deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents])
 }
 
@@ -243,11 +238,7 @@ pub fn load_checkpoint(base: &Path, deltas: &[PathBuf]) -> Result<Rows, Metadata
 ///
 /// # Errors
 /// Fails with `Io` or `Checkpoint`.
-pub fn load_tables(
-    base: &Path,
-    deltas: &[PathBuf],
-    tables: &[Table],
-) -> Result<Rows, MetadataError> {
+pub fn load_tables(base: &Path, deltas: &[PathBuf], tables: &[Table]) -> Result<Rows> {
     let mut newer = HashMap::new();
     for path in deltas {
         let changes = read_delta_of(path, tables)?.into_iter();

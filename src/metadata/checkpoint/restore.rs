@@ -10,7 +10,7 @@ use crate::metadata::database::{Database, OpenTransaction, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::journal::chains::Chains;
 use crate::metadata::keys;
 use crate::metadata::namespace::quota::manage::QuotaManager;
@@ -49,10 +49,7 @@ impl Loader {
     ///
     /// `rows` must yield each row once, in its latest state. Rows are not marked dirty, because the
     /// checkpoint already contains them.
-    pub fn load_rows(
-        &self,
-        rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
-    ) -> Result<u64, MetadataError> {
+    pub fn load_rows(&self, rows: &mut dyn Iterator<Item = Result<Change>>) -> Result<u64> {
         let mut highest = Ino::ROOT.0;
         let mut linked = false;
         let count = self.load_in_bulk(&mut rows.inspect(|change| {
@@ -86,10 +83,7 @@ impl Loader {
 
     /// Performs the bulk-insert step of [`Self::load_rows`]. Content records need no other
     /// step, so a separate thread can load them.
-    pub fn load_in_bulk(
-        &self,
-        rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
-    ) -> Result<u64, MetadataError> {
+    pub fn load_in_bulk(&self, rows: &mut dyn Iterator<Item = Result<Change>>) -> Result<u64> {
         let mut begun = self.begin_bulk()?;
         let mut count = 0;
         let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
@@ -112,10 +106,7 @@ impl Loader {
     /// Like `Catalog::update_all_contents`, for a freshly loaded tree that is not in use yet.
     /// Uses a single commit that blocks all others, and marks no rows dirty. Intended for state
     /// that every recovery recomputes.
-    pub fn update_loaded_contents(
-        &self,
-        change: &mut ContentChange<'_>,
-    ) -> Result<u64, MetadataError> {
+    pub fn update_loaded_contents(&self, change: &mut ContentChange<'_>) -> Result<u64> {
         let mut commit_state = self.db.commit_state.lock();
         let mut begun = self.begin_bulk()?;
         let mut count = 0;
@@ -134,7 +125,7 @@ impl Loader {
         require_committed(self.db.commit(&mut commit_state, begun, &changes)?).map(|()| count)
     }
 
-    pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>, MetadataError> {
+    pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>> {
         Ok(OpenTransaction {
             generation: self.db.quotas.generation(),
             points: self.db.restore_points(),
@@ -143,7 +134,7 @@ impl Loader {
     }
 
     /// Counts the names per parent of every inode with several links.
-    pub(super) fn count_links(&self) -> Result<(), MetadataError> {
+    pub(super) fn count_links(&self) -> Result<()> {
         let mut start = vec![keys::DENTRY];
         loop {
             let mut page = self.db.engine.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
@@ -172,14 +163,14 @@ impl Loader {
 }
 
 /// Turns a conflict into an error, for commits that should have no concurrent writers.
-fn require_committed(commit: Commit) -> Result<(), MetadataError> {
+fn require_committed(commit: Commit) -> Result<()> {
     match commit {
         Commit::Done => Ok(()),
         Commit::Conflict => Err(MetadataError::Contended),
     }
 }
 
-fn load(tx: &mut Tx<'_>, change: &Change) -> Result<(), MetadataError> {
+fn load(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
     match change {
         Change::Inode(ino, Some(inode)) => {
             // Replace the root of the empty tree.

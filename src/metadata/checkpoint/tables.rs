@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde::de::value::{self, StrDeserializer};
 
 use super::change::Change;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::events::kind::Severity;
 use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::{
@@ -319,59 +319,59 @@ impl<'r> Cells<'r> {
     fn bad(&self) -> MetadataError {
         MetadataError::Checkpoint(format!("cannot decode a row of table {}", self.table.name()))
     }
-    fn u64(&mut self) -> Result<u64, MetadataError> {
+    fn u64(&mut self) -> Result<u64> {
         match self.row.next() {
             Some(Cell::U64(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
     /// Reads a column that older files lack, defaulting to 0.
-    fn u64_or_0(&mut self) -> Result<u64, MetadataError> {
+    fn u64_or_0(&mut self) -> Result<u64> {
         match self.row.next() {
             Some(Cell::U64(value)) => Ok(value),
             Some(Cell::Null) => Ok(0),
             _ => Err(self.bad()),
         }
     }
-    fn i64_or_0(&mut self) -> Result<i64, MetadataError> {
+    fn i64_or_0(&mut self) -> Result<i64> {
         match self.row.next() {
             Some(Cell::I64(value)) => Ok(value),
             Some(Cell::Null) => Ok(0),
             _ => Err(self.bad()),
         }
     }
-    fn u32(&mut self) -> Result<u32, MetadataError> {
+    fn u32(&mut self) -> Result<u32> {
         match self.row.next() {
             Some(Cell::U32(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
-    fn u8(&mut self) -> Result<u8, MetadataError> {
+    fn u8(&mut self) -> Result<u8> {
         self.u32()?.try_into().map_err(|_| self.bad())
     }
-    fn text(&mut self) -> Result<String, MetadataError> {
+    fn text(&mut self) -> Result<String> {
         self.str().map(Cow::into_owned)
     }
-    fn str(&mut self) -> Result<Cow<'r, str>, MetadataError> {
+    fn str(&mut self) -> Result<Cow<'r, str>> {
         match self.row.next() {
             Some(Cell::Text(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
-    fn root(&mut self) -> Result<Option<Cid>, MetadataError> {
+    fn root(&mut self) -> Result<Option<Cid>> {
         match self.row.next() {
             Some(Cell::Null) => Ok(None),
             Some(Cell::Text(root)) => Ok(Some(cid::parse(&root).ok_or_else(|| self.bad())?)),
             _ => Err(self.bad()),
         }
     }
-    fn bytes(&mut self) -> Result<Vec<u8>, MetadataError> {
+    fn bytes(&mut self) -> Result<Vec<u8>> {
         match self.row.next() {
             Some(Cell::Bytes(value)) => Ok(value.into_owned()),
             _ => Err(self.bad()),
         }
     }
-    fn time(&mut self) -> Result<Timestamp, MetadataError> {
+    fn time(&mut self) -> Result<Timestamp> {
         match (self.row.next(), self.row.next()) {
             (Some(Cell::I64(seconds)), Some(Cell::U32(nanoseconds))) => {
                 Ok(Timestamp { seconds, nanoseconds })
@@ -379,21 +379,21 @@ impl<'r> Cells<'r> {
             _ => Err(self.bad()),
         }
     }
-    fn cid(&mut self) -> Result<Cid, MetadataError> {
+    fn cid(&mut self) -> Result<Cid> {
         self.root()?.ok_or_else(|| self.bad())
     }
-    fn kind(&mut self) -> Result<FileKind, MetadataError> {
+    fn kind(&mut self) -> Result<FileKind> {
         let name = self.str()?;
         FileKind::from_name(&name).ok_or_else(|| self.bad())
     }
-    fn word<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, MetadataError> {
+    fn word<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
         let name = self.str()?;
         T::deserialize(StrDeserializer::<value::Error>::new(&name)).map_err(|_| self.bad())
     }
 }
 
 /// Decodes a row of `copies` into its root CID and replica.
-pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord), MetadataError> {
+pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
     let mut cells = Cells { table: Table::Copies, row: row.into_iter() };
     let root = cells.cid()?;
     let backend = cells.str()?.parse().map_err(|_| cells.bad())?;
@@ -404,7 +404,7 @@ pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord), MetadataError> 
 }
 
 /// Decodes a row of any table except `copies`. Content records are returned without replicas.
-pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change, MetadataError> {
+pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change> {
     let mut cells = Cells { table, row: row.into_iter() };
     Ok(match table {
         Table::Inodes => {
@@ -466,7 +466,7 @@ pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change,
     })
 }
 
-fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord, MetadataError> {
+fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord> {
     Ok(InodeRecord {
         kind: cells.kind()?,
         mode: cells.u32()?,
@@ -496,7 +496,7 @@ fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord, MetadataError> {
     })
 }
 
-fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord, MetadataError> {
+fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord> {
     Ok(ContentRecord {
         size: cells.u64()?,
         tsize: cells.u64()?,

@@ -19,7 +19,7 @@ use parquet::schema::types::ColumnPath;
 
 use super::change::Change;
 use super::tables::{Cell, Kind, Table, each_row};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{Worker, failpoint};
 
 /// Rows buffered per encoded batch.
@@ -220,12 +220,7 @@ struct OutputFile {
 }
 
 impl OutputFile {
-    fn create(
-        path: PathBuf,
-        schema: Schema,
-        table: Option<Table>,
-        sequence: u64,
-    ) -> Result<Self, MetadataError> {
+    fn create(path: PathBuf, schema: Schema, table: Option<Table>, sequence: u64) -> Result<Self> {
         let temporary = path.with_extension("parquet.tmp");
         let file = File::create(&temporary)?;
         let writer =
@@ -234,7 +229,7 @@ impl OutputFile {
         Ok(Self { temporary, path, writer })
     }
 
-    fn write(&mut self, batch: &RecordBatch) -> Result<(), MetadataError> {
+    fn write(&mut self, batch: &RecordBatch) -> Result<()> {
         self.writer.write(batch).map_err(failed)?;
         if self.writer.memory_size() > GROUP_BYTES {
             self.writer.flush().map_err(failed)?;
@@ -242,7 +237,7 @@ impl OutputFile {
         Ok(())
     }
 
-    fn finish(self) -> Result<(PathBuf, u64), MetadataError> {
+    fn finish(self) -> Result<(PathBuf, u64)> {
         let file = self.writer.into_inner().map_err(failed)?;
         failpoint::reach("checkpoint.table.written");
         file.sync_all()?;
@@ -261,11 +256,11 @@ impl OutputFile {
 struct Encoder {
     /// Carries each batch with the index of its output file.
     batches: Option<SyncSender<(usize, RecordBatch)>>,
-    thread: Option<JoinHandle<Result<Vec<OutputFile>, MetadataError>>>,
+    thread: Option<JoinHandle<Result<Vec<OutputFile>>>>,
 }
 
 impl Encoder {
-    fn start(mut targets: Vec<OutputFile>) -> Result<Self, MetadataError> {
+    fn start(mut targets: Vec<OutputFile>) -> Result<Self> {
         let (batches, taken) = sync_channel::<(usize, RecordBatch)>(MAX_QUEUED_BATCHES);
         let encode = move || {
             for (target, batch) in taken {
@@ -277,7 +272,7 @@ impl Encoder {
         Ok(Self { batches: Some(batches), thread: Some(thread) })
     }
 
-    fn send(&mut self, target: usize, batch: RecordBatch) -> Result<(), MetadataError> {
+    fn send(&mut self, target: usize, batch: RecordBatch) -> Result<()> {
         let sent = self.batches.as_ref().map(|batches| batches.send((target, batch)));
         if matches!(sent, Some(Ok(()))) {
             return Ok(());
@@ -287,7 +282,7 @@ impl Encoder {
         Err(failed("the encoder has stopped"))
     }
 
-    fn end(&mut self) -> Result<Vec<OutputFile>, MetadataError> {
+    fn end(&mut self) -> Result<Vec<OutputFile>> {
         self.batches = None;
         let ended = self.thread.take().map(JoinHandle::join);
         ended.and_then(Result::ok).unwrap_or_else(|| Err(failed("the encoder has stopped")))
@@ -317,7 +312,7 @@ impl BaseWriter {
     ///
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
-    pub fn create(dir: &Path, sequence: u64) -> Result<Self, MetadataError> {
+    pub fn create(dir: &Path, sequence: u64) -> Result<Self> {
         let open = |table: Table| {
             let path = dir.join(format!("{}.parquet", table.name()));
             OutputFile::create(path, Schema::new(fields(table)), Some(table), sequence)
@@ -331,7 +326,7 @@ impl BaseWriter {
     ///
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
-    pub fn push(&mut self, change: &Change) -> Result<(), MetadataError> {
+    pub fn push(&mut self, change: &Change) -> Result<()> {
         let mut outcome = Ok(());
         each_row(change, &mut |table, put, row| {
             if put && outcome.is_ok() {
@@ -350,7 +345,7 @@ impl BaseWriter {
     ///
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
-    pub fn finish(mut self) -> Result<Vec<WrittenFile>, MetadataError> {
+    pub fn finish(mut self) -> Result<Vec<WrittenFile>> {
         for (buffered, _) in &mut self.tables {
             flush(buffered, &mut self.encoder)?;
         }
@@ -362,7 +357,7 @@ impl BaseWriter {
     }
 }
 
-fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<(), MetadataError> {
+fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<()> {
     let schema = Arc::new(Schema::new(fields(buffered.table)));
     let batch = RecordBatch::try_new(schema, buffered.take()).map_err(failed)?;
     encoder.send(buffered.table as usize, batch)
@@ -395,7 +390,7 @@ impl DeltaWriter {
     ///
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
-    pub fn create(path: PathBuf, sequence: u64) -> Result<Self, MetadataError> {
+    pub fn create(path: PathBuf, sequence: u64) -> Result<Self> {
         let target = OutputFile::create(path, delta_schema(), None, sequence)?;
         let (names, ops) = (StringBuilder::new(), StringBuilder::new());
         let table = |table| (ColumnBuffer::new(table), NullBufferBuilder::new(BATCH_ROWS));
@@ -408,7 +403,7 @@ impl DeltaWriter {
     ///
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
-    pub fn push(&mut self, change: &Change) -> Result<(), MetadataError> {
+    pub fn push(&mut self, change: &Change) -> Result<()> {
         each_row(change, &mut |table, put, row| {
             self.names.append_value(table.name());
             self.ops.append_value(if put { "put" } else { "delete" });
@@ -430,7 +425,7 @@ impl DeltaWriter {
         self.flush()
     }
 
-    fn flush(&mut self) -> Result<(), MetadataError> {
+    fn flush(&mut self) -> Result<()> {
         let mut arrays: Vec<ArrayRef> =
             vec![Arc::new(self.names.finish()), Arc::new(self.ops.finish())];
         for (buffered, known) in &mut self.tables {
@@ -453,7 +448,7 @@ impl DeltaWriter {
     ///
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
-    pub fn finish(mut self) -> Result<WrittenFile, MetadataError> {
+    pub fn finish(mut self) -> Result<WrittenFile> {
         self.flush()?;
         let target = match &mut self.encoder {
             Some(encoder) => encoder.end()?.pop(),

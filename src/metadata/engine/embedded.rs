@@ -33,7 +33,7 @@ use self::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 #[cfg(any(test, fuzzing))]
 pub use self::wal::fuzz::fuzz_log;
 use super::traits::{Commit, Engine, Reader, Transaction};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 
 /// Default memtable size at which it is flushed, in bytes.
 const MEMTABLE_BYTES: u64 = 16 << 20;
@@ -80,7 +80,7 @@ impl EmbeddedEngine {
     /// # Errors
     /// Fails with `Unopenable` if the files are damaged, or with `Storage` if they are in use or
     /// have a newer format.
-    pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, MetadataError> {
+    pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self> {
         Self::open_sized(dir, cache_bytes, MEMTABLE_BYTES)
     }
 
@@ -89,11 +89,7 @@ impl EmbeddedEngine {
     ///
     /// # Errors
     /// Same as [`EmbeddedEngine::open`].
-    pub fn open_sized(
-        dir: &Path,
-        cache_bytes: u64,
-        memtable_bytes: u64,
-    ) -> Result<Self, MetadataError> {
+    pub fn open_sized(dir: &Path, cache_bytes: u64, memtable_bytes: u64) -> Result<Self> {
         let path = dir.to_path_buf();
         let space = FreeSpace::new(move || Ok(Room::at(&path)?.available));
         Self::open_with(dir, cache_bytes, memtable_bytes, space)
@@ -104,7 +100,7 @@ impl EmbeddedEngine {
         cache_bytes: u64,
         memtable_bytes: u64,
         space: FreeSpace,
-    ) -> Result<Self, MetadataError> {
+    ) -> Result<Self> {
         legacy_journal::trim(dir)?;
         let expired = ExpiredRange::default();
         let database = Database::builder(dir)
@@ -145,7 +141,7 @@ impl EmbeddedEngine {
 
     /// Minimizes the replay on the next open. If this is interrupted at any point, the log and the
     /// tables together still hold every commit.
-    fn close(&self) -> Result<(), MetadataError> {
+    fn close(&self) -> Result<()> {
         let logged = self.tree.log.newest();
         if logged.end - logged.start >= FLUSH_ON_CLOSE_BYTES && self.space.admit(false).is_ok() {
             return self.tree.flush_all();
@@ -195,19 +191,19 @@ impl Engine for EmbeddedEngine {
         Box::new(Arc::clone(&self.space.reclaimers))
     }
 
-    fn admit(&self) -> Result<(), MetadataError> {
+    fn admit(&self) -> Result<()> {
         self.tree.admit()
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.tree.get(key)
     }
 
-    fn snapshot(&self) -> Result<Box<dyn Reader + '_>, MetadataError> {
+    fn snapshot(&self) -> Result<Box<dyn Reader + '_>> {
         Ok(Box::new(self.view()))
     }
 
-    fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
+    fn begin(&self) -> Result<Box<dyn Transaction + '_>> {
         let (running, view) = self.conflicts.begin(|| self.tree.view());
         // Sized for the writes and reads of a create or a rename.
         let (writes, keys) =
@@ -216,11 +212,11 @@ impl Engine for EmbeddedEngine {
         Ok(Box::new(EmbeddedTransaction { engine: self, running, view, writes, reads }))
     }
 
-    fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
+    fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>> {
         Ok(Box::new(bulk::BulkTransaction::new(self)))
     }
 
-    fn persist(&self) -> Result<(), MetadataError> {
+    fn persist(&self) -> Result<()> {
         self.tree.log.sync()
     }
 }
@@ -235,7 +231,7 @@ struct EmbeddedTransaction<'e> {
 }
 
 impl Reader for EmbeddedTransaction<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         if let Some((_, written)) = self.writes.get(key, LATEST) {
             return Ok(written.map(<[u8]>::to_vec));
         }
@@ -243,7 +239,7 @@ impl Reader for EmbeddedTransaction<'_> {
         self.view.get(key)
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<(), MetadataError> {
+    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         if start >= end {
             return Ok(());
         }
@@ -262,7 +258,7 @@ impl Transaction for EmbeddedTransaction<'_> {
         self.writes.put((key, None));
     }
 
-    fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
+    fn commit(self: Box<Self>) -> Result<Commit> {
         let Self { engine, running, view, writes, reads } = *self;
         // Release the snapshot early, because it keeps old memtables and tables alive.
         drop(view);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::traits::{Commit, Engine, Reader, Transaction};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -42,15 +42,15 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.rows.read().get(key).cloned())
     }
 
-    fn snapshot(&self) -> Result<Box<dyn Reader + '_>, MetadataError> {
+    fn snapshot(&self) -> Result<Box<dyn Reader + '_>> {
         Ok(Box::new(View(self.rows.read().clone())))
     }
 
-    fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
+    fn begin(&self) -> Result<Box<dyn Transaction + '_>> {
         Ok(Box::new(MemoryTransaction {
             engine: self,
             base: self.rows.read().clone(),
@@ -59,7 +59,7 @@ impl Engine for MemoryEngine {
         }))
     }
 
-    fn persist(&self) -> Result<(), MetadataError> {
+    fn persist(&self) -> Result<()> {
         Ok(())
     }
 }
@@ -67,7 +67,7 @@ impl Engine for MemoryEngine {
 struct View(Arc<Map>);
 
 impl Reader for View {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.0.get(key).cloned())
     }
 
@@ -76,7 +76,7 @@ impl Reader for View {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         for (key, value) in range(&self.0, start, end) {
             if visit(key, value).is_break() {
                 break;
@@ -110,7 +110,7 @@ struct MemoryTransaction<'e> {
 }
 
 impl Reader for MemoryTransaction<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         if let Some(written) = self.writes.get(key) {
             return Ok(written.clone());
         }
@@ -123,7 +123,7 @@ impl Reader for MemoryTransaction<'_> {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.reads.lock().ranges.push((start.to_vec(), end.to_vec()));
         let mut merged: BTreeMap<&[u8], &[u8]> =
             range(&self.base, start, end).map(|(k, v)| (k.as_slice(), v.as_slice())).collect();
@@ -151,7 +151,7 @@ impl Transaction for MemoryTransaction<'_> {
         self.writes.insert(key.to_vec(), None);
     }
 
-    fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
+    fn commit(self: Box<Self>) -> Result<Commit> {
         let mut rows = self.engine.rows.write();
         if !Arc::ptr_eq(&rows, &self.base) {
             let reads = self.reads.into_inner();

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys::end_of;
 
 /// A key and its value.
@@ -44,11 +44,7 @@ pub(crate) trait Scan: Reader {
     }
 
     /// Visits the rows whose keys start with `prefix`.
-    fn each(
-        &self,
-        prefix: &[u8],
-        mut visit: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), MetadataError> {
+    fn each(&self, prefix: &[u8], mut visit: impl FnMut(&[u8], &[u8])) -> Result<()> {
         self.scan(prefix, &end_of(prefix), &mut |key, value| {
             visit(key, value);
             ControlFlow::Continue(())
@@ -56,7 +52,7 @@ pub(crate) trait Scan: Reader {
     }
 
     /// Returns the first `limit` rows in `start..end`.
-    fn page(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Row>, MetadataError> {
+    fn page(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         self.scan(start, end, &mut |key, value| {
             rows.push((key.to_vec(), value.to_vec()));
@@ -67,12 +63,7 @@ pub(crate) trait Scan: Reader {
     }
 
     /// Returns the first `limit` keys in `start..end`.
-    fn key_page(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-    ) -> Result<Vec<Vec<u8>>, MetadataError> {
+    fn key_page(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
         let mut keys = Vec::new();
         self.scan(start, end, &mut |key, _| {
             keys.push(key.to_vec());
@@ -82,12 +73,12 @@ pub(crate) trait Scan: Reader {
         Ok(keys)
     }
 
-    fn first(&self, start: &[u8], end: &[u8]) -> Result<Option<Row>, MetadataError> {
+    fn first(&self, start: &[u8], end: &[u8]) -> Result<Option<Row>> {
         Ok(self.page(start, end, 1)?.pop())
     }
 
     /// Returns all rows whose keys start with `prefix`.
-    fn below(&self, prefix: &[u8]) -> Result<Vec<Row>, MetadataError> {
+    fn below(&self, prefix: &[u8]) -> Result<Vec<Row>> {
         self.page(prefix, &end_of(prefix), usize::MAX)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 
 /// An ordered key-value store. Keys are compared as bytes.
 pub trait Engine: Send + Sync + 'static {
@@ -10,20 +10,20 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns `Storage` if the engine fails.
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// Returns a consistent point-in-time view.
     ///
     /// # Errors
     /// Returns `Storage` if the engine fails.
-    fn snapshot(&self) -> Result<Box<dyn Reader + '_>, MetadataError>;
+    fn snapshot(&self) -> Result<Box<dyn Reader + '_>>;
 
     /// Begins an optimistic transaction. Reads see a snapshot plus the transaction's own writes.
     /// The commit conflicts if a key or range that it read has changed since.
     ///
     /// # Errors
     /// Returns `Storage` if the engine fails.
-    fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError>;
+    fn begin(&self) -> Result<Box<dyn Transaction + '_>>;
 
     /// Begins a transaction of unlimited size, which must not write to the block index. It may
     /// neither see its own writes nor detect conflicts, so the caller must ensure that nothing else
@@ -31,7 +31,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns `Storage` if the engine fails.
-    fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
+    fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>> {
         self.begin()
     }
 
@@ -43,14 +43,14 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails with `Storage` or `NoSpace`.
-    fn persist(&self) -> Result<(), MetadataError>;
+    fn persist(&self) -> Result<()>;
 
     /// Blocks while the engine is behind on flushing (backpressure). Call this before each write
     /// transaction with no lock held, so that commits do not have to wait.
     ///
     /// # Errors
     /// Returns `Storage` if the engine fails.
-    fn admit(&self) -> Result<(), MetadataError> {
+    fn admit(&self) -> Result<()> {
         Ok(())
     }
 
@@ -79,7 +79,7 @@ pub trait Reader {
     ///
     /// # Errors
     /// Returns `Storage` if the engine fails.
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// Visits `start..end` in key order until `visit` breaks.
     ///
@@ -90,7 +90,7 @@ pub trait Reader {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError>;
+    ) -> Result<()>;
 }
 
 /// The outcome of a commit.
@@ -114,7 +114,7 @@ pub trait Transaction: Reader {
     ///
     /// # Errors
     /// Fails with `Storage` or `NoSpace`. No write is visible in that case.
-    fn commit(self: Box<Self>) -> Result<Commit, MetadataError>;
+    fn commit(self: Box<Self>) -> Result<Commit>;
 }
 
 /// Runs `body` in a transaction, retrying on conflict for up to 64 attempts. An error from `body`
@@ -124,8 +124,8 @@ pub trait Transaction: Reader {
 /// Fails with `Contended`, `Storage` or any error from `body`.
 pub fn transact<T>(
     engine: &dyn Engine,
-    mut body: impl FnMut(&mut dyn Transaction) -> Result<T, MetadataError>,
-) -> Result<T, MetadataError> {
+    mut body: impl FnMut(&mut dyn Transaction) -> Result<T>,
+) -> Result<T> {
     for _ in 0..64 {
         engine.admit()?;
         let mut transaction = engine.begin()?;

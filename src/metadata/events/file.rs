@@ -22,7 +22,7 @@ use parquet::file::properties::WriterProperties;
 use super::kind::Severity;
 use super::query::{EventQuery, NumberedEvent};
 use super::record::EventRecord;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::replace_file_with;
 use crate::types::Timestamp;
 
@@ -121,7 +121,7 @@ fn summary_of(events: &[NumberedEvent]) -> Summary {
     }
 }
 
-fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch, MetadataError> {
+fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
     let texts = |of: &dyn Fn(&EventRecord) -> &str| -> ArrayRef {
         let mut column = StringBuilder::new();
         events.iter().for_each(|numbered| column.append_value(of(&numbered.event)));
@@ -152,10 +152,7 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch, MetadataError> {
 
 /// Durably writes `events`, which must be sorted by number, to a new file in `dir`. Returns `None`
 /// if there are no events.
-pub(super) fn write(
-    dir: &Path,
-    events: &[NumberedEvent],
-) -> Result<Option<EventFile>, MetadataError> {
+pub(super) fn write(dir: &Path, events: &[NumberedEvent]) -> Result<Option<EventFile>> {
     let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(None) };
     let mut file = EventFile { first: first.number, last: last.number, bytes: 0 };
     let summary = summary_of(events);
@@ -183,7 +180,7 @@ pub(super) fn write(
 }
 
 /// Reads the summary from a file's footer.
-pub(super) fn summary(path: &Path) -> Result<Summary, MetadataError> {
+pub(super) fn summary(path: &Path) -> Result<Summary> {
     let metadata = ArrowReaderMetadata::load(&File::open(path)?, ArrowReaderOptions::default())
         .map_err(|e| damaged(path, e))?;
     let pairs = metadata.metadata().file_metadata().key_value_metadata();
@@ -228,7 +225,7 @@ fn text<'b>(batch: &'b RecordBatch, name: &str) -> Option<&'b StringArray> {
 fn batches(
     path: &Path,
     only: Option<&str>,
-) -> Result<impl Iterator<Item = Result<RecordBatch, MetadataError>> + use<>, MetadataError> {
+) -> Result<impl Iterator<Item = Result<RecordBatch>> + use<>> {
     let file = File::open(path)?;
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(|e| damaged(path, e))?;
     let mask = match only {
@@ -241,7 +238,7 @@ fn batches(
     Ok(reader.map(move |batch| batch.map_err(|e| damaged(&path, e))))
 }
 
-fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>, MetadataError> {
+fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
     let missing = || damaged(path, "a column is missing");
     let column = |name| text(batch, name).ok_or_else(missing);
     let numbers = batch.column_by_name("number").and_then(|c| c.as_primitive_opt::<UInt64Type>());
@@ -273,7 +270,7 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>, Metada
 }
 
 /// Returns the events in a file that match `query`.
-pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>, MetadataError> {
+pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
     if query.subject.is_some() {
         // Check the subject column first, to avoid decoding the others if nothing matches.
         let mut found = false;
@@ -301,7 +298,7 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
 ///
 /// # Errors
 /// Fails with `Io`, or with `Checkpoint` if the file is corrupt.
-pub fn check_event_file(path: &Path) -> Result<EventFile, MetadataError> {
+pub fn check_event_file(path: &Path) -> Result<EventFile> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let bytes = std::fs::metadata(path)?.len();
     let file = EventFile::from_name(name, bytes)
@@ -314,7 +311,7 @@ pub fn check_event_file(path: &Path) -> Result<EventFile, MetadataError> {
 ///
 /// # Errors
 /// Same as [`check_event_file`].
-pub fn check_events_of(path: &Path, file: &EventFile) -> Result<(), MetadataError> {
+pub fn check_events_of(path: &Path, file: &EventFile) -> Result<()> {
     summary(path)?;
     let events = read(path, &EventQuery::default())?;
     let sorted = events.is_sorted_by(|a, b| a.number < b.number);
@@ -326,7 +323,7 @@ pub fn check_events_of(path: &Path, file: &EventFile) -> Result<(), MetadataErro
 }
 
 /// Lists the event files in `dir`, oldest first. Temporary and unrelated files are ignored.
-pub(super) fn list(dir: &Path) -> Result<Vec<(EventFile, PathBuf)>, MetadataError> {
+pub(super) fn list(dir: &Path) -> Result<Vec<(EventFile, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

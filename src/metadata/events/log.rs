@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::file::EventFile;
 use super::file::{self, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::open::Namespace;
 use crate::runtime::if_exists;
 use crate::types::Timestamp;
@@ -59,7 +59,7 @@ impl EventLog {
     ///
     /// # Errors
     /// Fails with `Io` or `Storage`.
-    pub fn open(dir: &Path, namespace: Arc<Namespace>) -> Result<Self, MetadataError> {
+    pub fn open(dir: &Path, namespace: Arc<Namespace>) -> Result<Self> {
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -92,7 +92,7 @@ impl EventLog {
     ///
     /// # Errors
     /// Same as [`EventLog::seal`].
-    pub fn seal_if_due(&self, now: Timestamp) -> Result<bool, MetadataError> {
+    pub fn seal_if_due(&self, now: Timestamp) -> Result<bool> {
         let rows = self.namespace.event_numbers();
         let mut due = self.namespace.event_rows() >= SEAL_ROWS;
         if !due && !rows.is_empty() {
@@ -111,7 +111,7 @@ impl EventLog {
     ///
     /// # Errors
     /// Fails with `Io`, `Checkpoint` or `Storage`. No event is lost in that case.
-    pub fn seal(&self) -> Result<bool, MetadataError> {
+    pub fn seal(&self) -> Result<bool> {
         let _one = self.sealing.lock();
         let mut events = Vec::new();
         self.namespace.visit_events(
@@ -137,7 +137,7 @@ impl EventLog {
     ///
     /// # Errors
     /// Fails with `Io`.
-    pub fn retain(&self, keep: Retention, now: Timestamp) -> Result<usize, MetadataError> {
+    pub fn retain(&self, keep: Retention, now: Timestamp) -> Result<usize> {
         let age =
             Duration::from_hours(24).saturating_mul(u32::try_from(keep.days).unwrap_or(u32::MAX));
         let files = self.files();
@@ -159,7 +159,7 @@ impl EventLog {
         Ok(removed)
     }
 
-    fn summary(&self, file: &EventFile) -> Result<Arc<Summary>, MetadataError> {
+    fn summary(&self, file: &EventFile) -> Result<Arc<Summary>> {
         if let Some(known) = self.files.lock().summaries.get(&file.first) {
             return Ok(Arc::clone(known));
         }
@@ -173,7 +173,7 @@ impl EventLog {
     ///
     /// # Errors
     /// Fails with `Storage` or `Io`.
-    pub fn query(&self, query: &EventQuery) -> Result<EventPage, MetadataError> {
+    pub fn query(&self, query: &EventQuery) -> Result<EventPage> {
         // Read the rows before listing the files, so that a concurrently sealed event is not
         // missed.
         let (rows, next) = self.rows(query)?;
@@ -214,11 +214,7 @@ impl EventLog {
         Ok(EventPage { events, next, more })
     }
 
-    fn of_file(
-        &self,
-        file: &EventFile,
-        query: &EventQuery,
-    ) -> Result<Vec<NumberedEvent>, MetadataError> {
+    fn of_file(&self, file: &EventFile, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
         let path = self.dir.join(file.name());
         let found = self.summary(file).and_then(|summary| {
             if summary.may_match(query) { file::read(&path, query) } else { Ok(Vec::new()) }
@@ -239,7 +235,7 @@ impl EventLog {
 
     /// Returns the matching unsealed events, at most one more than the page limit, and the number
     /// after the last row.
-    fn rows(&self, query: &EventQuery) -> Result<(Vec<NumberedEvent>, u64), MetadataError> {
+    fn rows(&self, query: &EventQuery) -> Result<(Vec<NumberedEvent>, u64)> {
         let numbers = self.namespace.event_numbers();
         let max_rows = query.limit() + 1;
         let mut found = std::collections::VecDeque::new();

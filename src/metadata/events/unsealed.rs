@@ -8,7 +8,7 @@ use super::record::EventRecord;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::{Commit, Engine, Reader};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
 use crate::types::macros::component;
@@ -24,11 +24,7 @@ const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
 
 /// Returns the next event number and the number of unsealed rows. The next number is never one that
 /// a checkpoint or a file has used.
-pub(crate) fn scan_unsealed(
-    engine: &dyn Engine,
-    sealed: u64,
-    taken: u64,
-) -> Result<(u64, u64), MetadataError> {
+pub(crate) fn scan_unsealed(engine: &dyn Engine, sealed: u64, taken: u64) -> Result<(u64, u64)> {
     let mut next = taken.max(sealed);
     let mut count = 0;
     let start = keys::number(keys::EVENT, sealed);
@@ -41,7 +37,7 @@ pub(crate) fn scan_unsealed(
 }
 
 /// Returns the keys of the `count` oldest rows, starting at event `from`.
-fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>, MetadataError> {
+fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>> {
     if count == 0 {
         return Ok(Vec::new());
     }
@@ -53,8 +49,8 @@ pub(crate) fn between(
     reader: &dyn Reader,
     from: u64,
     to: u64,
-    visit: &mut dyn FnMut(u64, EventRecord) -> Result<(), MetadataError>,
-) -> Result<(), MetadataError> {
+    visit: &mut dyn FnMut(u64, EventRecord) -> Result<()>,
+) -> Result<()> {
     let start = keys::number(keys::EVENT, from);
     let end = keys::number(keys::EVENT, to);
     reader.try_scan(&start, &end, |key, value| {
@@ -70,13 +66,13 @@ component! {
 }
 
 impl EventRows {
-    pub fn append_event(&self, event: &EventRecord) -> Result<(), MetadataError> {
+    pub fn append_event(&self, event: &EventRecord) -> Result<()> {
         self.append_events(std::slice::from_ref(event)).map(drop)
     }
 
     /// Records events in one transaction, and returns the number of older events dropped to stay
     /// within the limit.
-    pub fn append_events(&self, events: &[EventRecord]) -> Result<u64, MetadataError> {
+    pub fn append_events(&self, events: &[EventRecord]) -> Result<u64> {
         self.db.engine.admit()?;
         // Number and commit under one lock, so that a checkpoint's snapshot contains every event
         // below the number that it records.
@@ -123,7 +119,7 @@ impl EventRows {
         &self,
         from: u64,
         visit: &mut dyn FnMut(u64, EventRecord) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let snapshot = self.db.engine.snapshot()?;
         let sealed = self.event_numbers().start;
         let start = keys::number(keys::EVENT, from.max(sealed));
@@ -132,7 +128,7 @@ impl EventRows {
         })
     }
 
-    pub fn events_sealed(&self, end: u64) -> Result<(), MetadataError> {
+    pub fn events_sealed(&self, end: u64) -> Result<()> {
         let start = {
             let mut commit_state = self.db.commit_state.lock();
             // If the tree was rolled back, skip ahead so that no number is reused.
@@ -165,8 +161,8 @@ impl EventRows {
     pub fn load_events(
         &self,
         sealed: u64,
-        events: &mut dyn Iterator<Item = Result<(u64, EventRecord), MetadataError>>,
-    ) -> Result<u64, MetadataError> {
+        events: &mut dyn Iterator<Item = Result<(u64, EventRecord)>>,
+    ) -> Result<u64> {
         let sealed = sealed.max(1);
         let mut next = sealed;
         let mut count = 0;

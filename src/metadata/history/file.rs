@@ -21,7 +21,7 @@ use parquet::file::properties::WriterProperties;
 
 use super::metric::Metric;
 use super::{Point, RESOLUTIONS, Series, SeriesKey};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{if_exists, replace_file_with};
 
 /// The newest format of the file.
@@ -45,11 +45,7 @@ fn schema() -> Arc<Schema> {
     ]))
 }
 
-fn batch(
-    (metric, backend): &SeriesKey,
-    step: i64,
-    points: &[Point],
-) -> Result<RecordBatch, MetadataError> {
+fn batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<RecordBatch> {
     let mut metrics = StringBuilder::new();
     let mut backends = StringBuilder::new();
     let mut steps = UInt32Builder::new();
@@ -76,7 +72,7 @@ fn batch(
 }
 
 /// Atomically replaces the file.
-pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<(), MetadataError> {
+pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()> {
     let format = KeyValue::new(FORMAT_KEY.to_owned(), FORMAT.to_string());
     let properties = WriterProperties::builder()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
@@ -96,7 +92,7 @@ pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()
 
 /// Reads all series, or none if the file does not exist. Unknown resolutions and metrics are
 /// skipped.
-pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>, MetadataError> {
+pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>> {
     let Some(file) = if_exists(File::open(path))? else { return Ok(BTreeMap::new()) };
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(failed)?;
     let pairs = builder.metadata().file_metadata().key_value_metadata();

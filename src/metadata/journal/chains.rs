@@ -8,7 +8,7 @@ use crate::metadata::catalog::notes::{Note, Notes};
 use crate::metadata::catalog::staged::StagedRows;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, StagedRecord, damaged, encode};
@@ -16,7 +16,7 @@ use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp, cid};
 
 impl Tx<'_> {
-    pub(in crate::metadata) fn chain(&self, ino: Ino) -> Result<Option<Chain>, MetadataError> {
+    pub(in crate::metadata) fn chain(&self, ino: Ino) -> Result<Option<Chain>> {
         // Most files have no chain, and need no lookup in the engine.
         if !self.db.journal.lock().chains.contains_key(&ino) {
             return Ok(None);
@@ -25,7 +25,7 @@ impl Tx<'_> {
         self.inner.get(&key)?.map(|value| Chain::decode(&key, &value)).transpose()
     }
 
-    fn set_chain(&mut self, ino: Ino, chain: Option<Chain>) -> Result<(), MetadataError> {
+    fn set_chain(&mut self, ino: Ino, chain: Option<Chain>) -> Result<()> {
         let key = Chain::key(ino);
         match chain.as_ref().map(serde_json::to_vec) {
             Some(json) => self.inner.put(&key, &json.map_err(|e| damaged(&key, e.to_string()))?),
@@ -37,11 +37,7 @@ impl Tx<'_> {
     }
 
     /// Lets recovery fall back on the chain of a file that `ino` replaces by rename.
-    pub(in crate::metadata) fn inherit_chain(
-        &mut self,
-        ino: Ino,
-        replaced: Ino,
-    ) -> Result<(), MetadataError> {
+    pub(in crate::metadata) fn inherit_chain(&mut self, ino: Ino, replaced: Ino) -> Result<()> {
         let Some(chain) = self.chain(replaced)? else { return Ok(()) };
         let inode = self.inode(ino)?;
         if inode.kind == FileKind::File
@@ -55,7 +51,7 @@ impl Tx<'_> {
 
     /// Keeps recovery from falling back on content that is older than a chain that is ending. A
     /// newer content does that by itself once it is replicated, but an empty file does not.
-    fn supersede_chain(&mut self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
+    fn supersede_chain(&mut self, ino: Ino, chain: &Chain) -> Result<()> {
         let inode = self.get::<InodeRecord>(&keys::inode(ino))?;
         if let Some(inode) = inode.filter(|one| one.content.is_none() && chain.is_sealed(one)) {
             self.put_inode(ino, &InodeRecord { former: Some(cid::of_nothing()), ..inode });
@@ -81,7 +77,7 @@ component! {
 }
 
 impl Chains {
-    pub fn open_journal(&self) -> Result<(), MetadataError> {
+    pub fn open_journal(&self) -> Result<()> {
         let mut rows = Vec::new();
         self.db.engine.snapshot()?.each(CHAINS, |key, value| {
             rows.extend(
@@ -113,7 +109,7 @@ impl Chains {
     }
 
     /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.
-    pub fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>, MetadataError> {
+    pub fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>> {
         let (own, mut found) = (self.db.journal.lock().stream, BTreeMap::new());
         for (ino, chain) in self.all() {
             // In this order, a concurrent commit is seen by one of the two lookups.
@@ -128,7 +124,7 @@ impl Chains {
     }
 
     /// Returns the staged records that a crash left, whose chains end in the same state.
-    pub fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>, MetadataError> {
+    pub fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>> {
         let mut found = Vec::new();
         if self.count() == 0 {
             return Ok(found);
@@ -144,7 +140,7 @@ impl Chains {
     }
 
     /// Starts or extends a file's chain.
-    pub fn put(&self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
+    pub fn put(&self, ino: Ino, chain: &Chain) -> Result<()> {
         self.db.run(|tx| {
             if let Some(old) = tx.chain(ino)?.filter(|old| old.id != chain.id) {
                 tx.supersede_chain(ino, &old)?;
@@ -154,7 +150,7 @@ impl Chains {
     }
 
     /// Changes the modification time that a replay or an adoption gives a journaled file.
-    pub fn set_mtime(&self, ino: Ino, mtime: Timestamp) -> Result<(), MetadataError> {
+    pub fn set_mtime(&self, ino: Ino, mtime: Timestamp) -> Result<()> {
         self.db.run(|tx| {
             let key = keys::number(keys::STAGED, ino.0);
             if let Some(staged) = tx.get::<StagedRecord>(&key)? {
@@ -165,7 +161,7 @@ impl Chains {
     }
 
     /// Removes the given chains, unless they were replaced or extended meanwhile.
-    pub fn release(&self, chains: &BTreeMap<Ino, Chain>) -> Result<(), MetadataError> {
+    pub fn release(&self, chains: &BTreeMap<Ino, Chain>) -> Result<()> {
         if chains.is_empty() {
             return Ok(());
         }

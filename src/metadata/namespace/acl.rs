@@ -3,14 +3,14 @@
 
 use super::inodes::InodeEditor;
 use crate::metadata::database::Tx;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::{Acl, FileKind, Ino, Timestamp, acl};
 
 const SETGID: u32 = 0o2000;
 
-fn stored(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>, MetadataError> {
+fn stored(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>> {
     let key = keys::under(keys::XATTR, ino, name);
     let value = tx.inner.get(&key)?;
     // A value that does not parse was not written by `set_acl`, and grants nothing.
@@ -32,7 +32,7 @@ pub(super) fn inherit(
     ino: Ino,
     inode: &mut InodeRecord,
     umask: u32,
-) -> Result<(), MetadataError> {
+) -> Result<()> {
     let default = if directory.has_xattrs { stored(tx, parent, acl::DEFAULT)? } else { None };
     let Some(default) = default else {
         inode.mode &= !(umask & 0o777);
@@ -52,7 +52,7 @@ pub(super) fn inherit(
 }
 
 /// Updates the access ACL after a chmod.
-pub(super) fn follow_mode(tx: &mut Tx<'_>, ino: Ino, mode: u32) -> Result<(), MetadataError> {
+pub(super) fn follow_mode(tx: &mut Tx<'_>, ino: Ino, mode: u32) -> Result<()> {
     if let Some(mut access) = stored(tx, ino, acl::ACCESS)? {
         access.set_mode(mode);
         put(tx, ino, acl::ACCESS, &access);
@@ -73,7 +73,7 @@ impl InodeEditor {
         list: &Acl,
         drop_setgid: bool,
         now: Timestamp,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let access = name == acl::ACCESS;

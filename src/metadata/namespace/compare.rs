@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use super::flags::InodeFlags;
 use super::view::TreeView;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::records::InodeRecord;
 use crate::types::{FileKind, Ino, Name};
 
@@ -18,7 +18,7 @@ pub(crate) struct TreeNode {
 }
 
 impl TreeNode {
-    pub fn load(view: &TreeView<'_>, ino: Ino) -> Result<Self, MetadataError> {
+    pub fn load(view: &TreeView<'_>, ino: Ino) -> Result<Self> {
         let inode = view.inode(ino)?;
         let xattrs = if inode.has_xattrs { view.xattrs(ino)? } else { Vec::new() };
         Ok(Self { ino, inode, xattrs })
@@ -85,7 +85,7 @@ impl Entries {
         Self { directory, page: Vec::new(), after: None }
     }
 
-    fn peek(&mut self, view: &TreeView<'_>) -> Result<Option<&Name>, MetadataError> {
+    fn peek(&mut self, view: &TreeView<'_>) -> Result<Option<&Name>> {
         if let Some(directory) = self.directory.filter(|_| self.page.is_empty()) {
             self.page = view.entries_after(directory, self.after.as_ref())?;
             self.after = self.page.last().map(|(name, _)| name.clone());
@@ -117,7 +117,7 @@ impl<'v> Comparison<'v> {
     pub fn new(
         (old, old_top): (&'v TreeView<'v>, Option<Ino>),
         (new, new_top): (&'v TreeView<'v>, Option<Ino>),
-    ) -> Result<Self, MetadataError> {
+    ) -> Result<Self> {
         let first = Pair {
             old: old_top.map(|ino| TreeNode::load(old, ino)).transpose()?,
             new: new_top.map(|ino| TreeNode::load(new, ino)).transpose()?,
@@ -136,7 +136,7 @@ impl<'v> Comparison<'v> {
         self.open.push(OpenDirectory { pair, old, new });
     }
 
-    pub fn step(&mut self) -> Result<Option<Compared>, MetadataError> {
+    pub fn step(&mut self) -> Result<Option<Compared>> {
         if let Some(first) = self.first.take() {
             return Ok(Some(Compared::Entry(first)));
         }

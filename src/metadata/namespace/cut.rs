@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use super::view::TreeView;
 use crate::metadata::catalog::contents::ContentCommit;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::encode;
 
@@ -17,7 +17,7 @@ struct Overlay<'n> {
 }
 
 impl Reader for Overlay<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.replaced.get(key).map_or_else(|| self.rows.get(key), |row| Ok(Some(row.clone())))
     }
 
@@ -26,14 +26,14 @@ impl Reader for Overlay<'_> {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.rows.scan(start, end, visit)
     }
 }
 
 impl TreeView<'_> {
     /// Returns this view as it would be after `commits`.
-    pub fn with_contents(self, commits: &[ContentCommit]) -> Result<Self, MetadataError> {
+    pub fn with_contents(self, commits: &[ContentCommit]) -> Result<Self> {
         let mut replaced = HashMap::new();
         for commit in commits {
             let inode = commit.applied_to(&self.inode(commit.ino)?);

@@ -11,7 +11,7 @@ use super::xattrs::is_internal;
 use crate::metadata::database::Database;
 use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode};
 use crate::metadata::restore_points::browse::Views;
@@ -23,8 +23,7 @@ use crate::types::{Cid, FileKind, Ino, Name};
 const PAGE: usize = 1024;
 
 /// Callback for a tree walk. Receives the parent directory, the name and its entry.
-pub type NameVisit<'v> =
-    dyn FnMut(Ino, &Name, &DentryRecord) -> Result<ControlFlow<()>, MetadataError> + 'v;
+pub type NameVisit<'v> = dyn FnMut(Ino, &Name, &DentryRecord) -> Result<ControlFlow<()>> + 'v;
 
 /// One page of a directory in cookie order.
 #[derive(Debug, Clone, Default)]
@@ -41,7 +40,7 @@ pub(super) fn page(
     ino: Ino,
     after: u64,
     limit: usize,
-) -> Result<DirectoryPage, MetadataError> {
+) -> Result<DirectoryPage> {
     let start = order_key(ino, after.saturating_add(1));
     let end = keys::end_of(&keys::number(keys::ORDER, ino.0));
     let mut page = DirectoryPage { entries: Vec::new(), last: true };
@@ -72,19 +71,14 @@ impl Tree {
     /// An entry that exists throughout a listing is returned exactly once, regardless of other
     /// changes between pages (POSIX readdir). A missing inode or a non-directory yields an empty
     /// page.
-    pub fn read_directory(
-        &self,
-        ino: Ino,
-        after: u64,
-        limit: usize,
-    ) -> Result<DirectoryPage, MetadataError> {
+    pub fn read_directory(&self, ino: Ino, after: u64, limit: usize) -> Result<DirectoryPage> {
         if ino.is_in_restore_points() {
             return self.views.read_browsed_directory(ino, after, limit);
         }
         page(self.db.engine.snapshot()?.as_ref(), ino, after, limit)
     }
 
-    pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>, MetadataError> {
+    pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>> {
         let inode = self.inode(ino)?;
         if inode.kind == FileKind::Directory || inode.nlink <= 1 || ino.is_in_restore_points() {
             return Ok(vec![inode.parent]);
@@ -99,13 +93,13 @@ impl Tree {
 
     /// Returns a path from the root to the inode, for use in messages, or `None` for an orphan.
     /// Scans every ancestor directory.
-    pub fn path_of(&self, ino: Ino) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn path_of(&self, ino: Ino) -> Result<Option<Vec<u8>>> {
         self.path_within(ino, u64::MAX)
     }
 
     /// Like [`Self::path_of`], but also returns `None` if more than `names` entries would have
     /// to be scanned. For callers that cannot wait for a large directory.
-    pub fn path_within(&self, ino: Ino, names: u64) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn path_within(&self, ino: Ino, names: u64) -> Result<Option<Vec<u8>>> {
         if ino.is_in_restore_points() {
             return Ok(None);
         }
@@ -155,7 +149,7 @@ impl Tree {
         &self,
         top: Ino,
         visit: &mut dyn FnMut(Ino, &Cid) -> ControlFlow<()>,
-    ) -> Result<bool, MetadataError> {
+    ) -> Result<bool> {
         let inode = |ino: Ino| match self.inode(ino) {
             Err(MetadataError::NotFound) => Ok(None),
             other => other.map(Some),
@@ -178,7 +172,7 @@ impl Tree {
 
     /// Visits every entry below the directory `top`, with its parent. Returns false if `visit`
     /// stopped the walk. Uses as much memory as [`Self::each_file`].
-    pub fn each_name(&self, top: Ino, visit: &mut NameVisit<'_>) -> Result<bool, MetadataError> {
+    pub fn each_name(&self, top: Ino, visit: &mut NameVisit<'_>) -> Result<bool> {
         let mut stack = vec![top];
         while let Some(directory) = stack.pop() {
             let mut after = 0;
@@ -205,14 +199,14 @@ impl Tree {
     }
 
     /// Returns a file's inode, unless it has no name.
-    pub fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
+    pub fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>> {
         match self.inode(ino) {
             Err(MetadataError::NotFound) => Ok(None),
             inode => inode.map(|inode| (inode.nlink > 0).then_some(inode)),
         }
     }
 
-    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord, MetadataError> {
+    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord> {
         let key = dentry_key(parent, name);
         match self.views.tree_row(&key)? {
             Some(value) => decode(&key, &value),
@@ -234,13 +228,13 @@ impl Tree {
         }
     }
 
-    pub fn flags(&self, ino: Ino) -> Result<InodeFlags, MetadataError> {
+    pub fn flags(&self, ino: Ino) -> Result<InodeFlags> {
         Ok(InodeFlags::from_letters(&self.views.tree_row(&flags_key(ino))?.unwrap_or_default()))
     }
 
     /// Checks ahead of time that flags allow removing or replacing a name, or creating it if it
     /// does not exist.
-    pub fn permit_entry_change(&self, parent: Ino, name: &Name) -> Result<(), MetadataError> {
+    pub fn permit_entry_change(&self, parent: Ino, name: &Name) -> Result<()> {
         match self.lookup(parent, name) {
             Err(MetadataError::NotFound) => self.flags(parent)?.permit_addition(),
             entry => {
@@ -250,13 +244,13 @@ impl Tree {
         }
     }
 
-    pub fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         let key = keys::inode(ino);
         let value = self.views.tree_row(&key)?.ok_or(MetadataError::NotFound)?;
         decode(&key, &value)
     }
 
-    pub fn orphans(&self) -> Result<Vec<Ino>, MetadataError> {
+    pub fn orphans(&self) -> Result<Vec<Ino>> {
         let mut orphans = Vec::new();
         self.db.engine.snapshot()?.each(&[keys::ORPHAN], |key, _| {
             orphans.extend(keys::number_in(key).map(Ino));
@@ -264,16 +258,16 @@ impl Tree {
         Ok(orphans)
     }
 
-    pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>, MetadataError> {
+    pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>> {
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
         Origin::decode(&key, if inode.has_xattrs { self.views.tree_row(&key)? } else { None })
     }
 
-    pub fn has_snapshots(&self) -> Result<bool, MetadataError> {
+    pub fn has_snapshots(&self) -> Result<bool> {
         Ok(self.db.engine.get(&keys::inode(Ino::SNAPSHOTS))?.is_some())
     }
 
-    pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, MetadataError> {
+    pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);
         }
@@ -281,7 +275,7 @@ impl Tree {
         self.views.tree_row(&key)?.ok_or(MetadataError::NoAttribute)
     }
 
-    pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError> {
+    pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let mut names = Vec::new();
         self.views.snapshot_with(ino)?.each(&prefix, |key, _| {

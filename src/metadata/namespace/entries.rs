@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::flags::overriding_flags;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use crate::metadata::database::{Database, Tx};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
 use crate::types::macros::component;
@@ -91,7 +91,7 @@ pub(super) fn inherit(
     directory: &InodeRecord,
     ino: Ino,
     node: &NewNode,
-) -> Result<InodeRecord, MetadataError> {
+) -> Result<InodeRecord> {
     tx.flags(parent, directory)?.permit_addition()?;
     let mut inode = new_inode(node);
     inode.parent = parent;
@@ -167,12 +167,7 @@ pub(super) fn remove_entry(
 
 /// Adjusts by `by` the number of links to `ino` in `parent`, and returns the new count. Only
 /// hard-linked inodes have these rows.
-pub(super) fn count_link(
-    tx: &mut Tx<'_>,
-    ino: Ino,
-    parent: Ino,
-    by: i32,
-) -> Result<u32, MetadataError> {
+pub(super) fn count_link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, by: i32) -> Result<u32> {
     let key = keys::under(keys::PARENT, ino, &parent.0.to_be_bytes());
     let count = tx.get::<u32>(&key)?.unwrap_or(0).saturating_add_signed(by);
     if count == 0 {
@@ -189,7 +184,7 @@ pub(super) fn unlink_inode(
     ino: Ino,
     parent: Ino,
     now: Timestamp,
-) -> Result<Removed, MetadataError> {
+) -> Result<Removed> {
     let mut inode = tx.inode(ino)?;
     tx.flags(ino, &inode)?.permit_change()?;
     let stored = inode.clone();
@@ -225,23 +220,12 @@ component! {
 }
 
 impl Entries {
-    pub fn create(
-        &self,
-        parent: Ino,
-        name: &Name,
-        node: &NewNode,
-    ) -> Result<Created, MetadataError> {
+    pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.create_as(self.db.next_ino()?, parent, name, node)
     }
 
     /// Like [`Self::create`], with a number from [`Database::next_ino`].
-    pub fn create_as(
-        &self,
-        ino: Ino,
-        parent: Ino,
-        name: &Name,
-        node: &NewNode,
-    ) -> Result<Created, MetadataError> {
+    pub fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {
@@ -266,7 +250,7 @@ impl Entries {
 
     /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
     /// charged to any quota.
-    pub fn create_orphan(&self, node: &NewNode) -> Result<Created, MetadataError> {
+    pub fn create_orphan(&self, node: &NewNode) -> Result<Created> {
         let ino = self.db.next_ino()?;
         self.db.run(|tx| {
             let inode = InodeRecord { nlink: 0, ..new_inode(node) };
@@ -277,13 +261,7 @@ impl Entries {
         })
     }
 
-    pub fn link(
-        &self,
-        ino: Ino,
-        parent: Ino,
-        name: &Name,
-        now: Timestamp,
-    ) -> Result<InodeRecord, MetadataError> {
+    pub fn link(&self, ino: Ino, parent: Ino, name: &Name, now: Timestamp) -> Result<InodeRecord> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             if inode.kind == FileKind::Directory {
@@ -329,12 +307,7 @@ impl Entries {
 
     /// Removes a directory entry that does not refer to a directory. Immutable and append-only flags
     /// do not prevent this, so that a recovery can drop a lost file.
-    pub fn unlink(
-        &self,
-        parent: Ino,
-        name: &Name,
-        now: Timestamp,
-    ) -> Result<Removed, MetadataError> {
+    pub fn unlink(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
         overriding_flags(|| self.unlink_unused(parent, name, now, &mut |_| false))
             .map(|(removed, _)| removed)
     }
@@ -351,7 +324,7 @@ impl Entries {
         name: &Name,
         now: Timestamp,
         unused: &mut dyn FnMut(Ino) -> bool,
-    ) -> Result<(Removed, bool), MetadataError> {
+    ) -> Result<(Removed, bool)> {
         self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
@@ -372,12 +345,7 @@ impl Entries {
         })
     }
 
-    pub fn rmdir(
-        &self,
-        parent: Ino,
-        name: &Name,
-        now: Timestamp,
-    ) -> Result<Removed, MetadataError> {
+    pub fn rmdir(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
         self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =

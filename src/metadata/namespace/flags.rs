@@ -9,7 +9,7 @@ use std::fs::File;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
 use crate::metadata::database::Tx;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::Ino;
@@ -83,12 +83,12 @@ impl InodeFlags {
     }
 
     /// Checks a change that only adds: bytes at the end of a file, or a name in a directory.
-    pub fn permit_addition(self) -> Result<(), MetadataError> {
+    pub fn permit_addition(self) -> Result<()> {
         Self { append_only: false, ..self }.permit_change()
     }
 
     /// Checks any other change.
-    pub fn permit_change(self) -> Result<(), MetadataError> {
+    pub fn permit_change(self) -> Result<()> {
         if self.is_empty() { Ok(()) } else { Err(MetadataError::NotPermitted(Self::REASON)) }
     }
 }
@@ -100,7 +100,7 @@ pub(super) fn flags_key(ino: Ino) -> Vec<u8> {
 impl Tx<'_> {
     /// Returns the flags that restrict this transaction.
     #[inline]
-    pub(super) fn flags(&self, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags, MetadataError> {
+    pub(super) fn flags(&self, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags> {
         if !inode.has_xattrs || OVERRIDDEN.get() {
             return Ok(InodeFlags::default());
         }

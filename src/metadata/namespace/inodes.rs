@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::metadata::database::{Database, Tx};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, encode};
 use crate::types::macros::component;
@@ -36,11 +36,7 @@ component! {
 }
 
 impl InodeEditor {
-    pub fn set_attributes(
-        &self,
-        ino: Ino,
-        set: &SetAttributes,
-    ) -> Result<InodeRecord, MetadataError> {
+    pub fn set_attributes(&self, ino: Ino, set: &SetAttributes) -> Result<InodeRecord> {
         self.update_inode(ino, &mut |inode| {
             inode.mode = set.mode.map_or(inode.mode, |mode| mode & 0o7777);
             inode.uid = set.uid.unwrap_or(inode.uid);
@@ -56,8 +52,8 @@ impl InodeEditor {
     pub fn update_inode(
         &self,
         ino: Ino,
-        change: &mut dyn FnMut(&mut InodeRecord) -> Result<(), MetadataError>,
-    ) -> Result<InodeRecord, MetadataError> {
+        change: &mut dyn FnMut(&mut InodeRecord) -> Result<()>,
+    ) -> Result<InodeRecord> {
         self.db.run(|tx| {
             let before = tx.inode(ino)?;
             let mut inode = before.clone();
@@ -76,10 +72,7 @@ impl InodeEditor {
     /// Updates access times, given `(inode, old, new)` triples. Inodes that were deleted or whose
     /// atime is no longer `old` are skipped. The rows are not marked dirty, because a read does not
     /// justify a checkpoint.
-    pub fn set_access_times(
-        &self,
-        times: &[(Ino, Timestamp, Timestamp)],
-    ) -> Result<(), MetadataError> {
+    pub fn set_access_times(&self, times: &[(Ino, Timestamp, Timestamp)]) -> Result<()> {
         self.db.run(|tx| {
             for (ino, was, now) in times {
                 let key = keys::inode(*ino);
@@ -94,7 +87,7 @@ impl InodeEditor {
 
     /// Deletes an orphan's rows and releases its content reference. Does nothing if the inode was
     /// linked again or is already deleted.
-    pub fn reap(&self, ino: Ino) -> Result<(), MetadataError> {
+    pub fn reap(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| match tx.inode(ino) {
             Ok(inode) if inode.nlink == 0 => tx.reap(ino, &inode),
             Ok(_) | Err(MetadataError::NotFound) => Ok(()),
@@ -105,7 +98,7 @@ impl InodeEditor {
 
 impl Tx<'_> {
     /// Removes the rows of an orphan.
-    pub(super) fn reap(&mut self, ino: Ino, inode: &InodeRecord) -> Result<(), MetadataError> {
+    pub(super) fn reap(&mut self, ino: Ino, inode: &InodeRecord) -> Result<()> {
         if inode.has_xattrs {
             for (key, _) in self.below(&keys::number(keys::XATTR, ino.0))? {
                 self.remove(key);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::inodes::InodeEditor;
 use super::view::TreeView;
 use crate::metadata::database::Tx;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
 use crate::types::{Cid, Ino, WideCid, cid};
@@ -41,10 +41,7 @@ impl Origin {
         WideCid::parse(&self.cid)
     }
 
-    pub(super) fn decode(
-        key: &[u8],
-        value: Option<Vec<u8>>,
-    ) -> Result<Option<Self>, MetadataError> {
+    pub(super) fn decode(key: &[u8], value: Option<Vec<u8>>) -> Result<Option<Self>> {
         let origin = value.map(|value| serde_json::from_slice(&value)).transpose();
         origin.map_err(|error| damaged(key, error.to_string()))
     }
@@ -74,7 +71,7 @@ impl Tx<'_> {
         &mut self,
         ino: Ino,
         inode: &mut InodeRecord,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.remove(keys::under(keys::XATTR, ino, ATTRIBUTE));
         inode.has_xattrs = self.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
         Ok(())
@@ -82,7 +79,7 @@ impl Tx<'_> {
 }
 
 impl InodeEditor {
-    pub fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<(), MetadataError> {
+    pub fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<()> {
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
         let value = serde_json::to_vec(origin).map_err(|e| damaged(&key, e.to_string()))?;
         self.db.run(|tx| {
@@ -96,7 +93,7 @@ impl InodeEditor {
 }
 
 impl TreeView<'_> {
-    pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>, MetadataError> {
+    pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>> {
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
         Origin::decode(&key, if inode.has_xattrs { self.rows.get(&key)? } else { None })
     }

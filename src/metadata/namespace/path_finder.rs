@@ -12,7 +12,7 @@ use quick_cache::sync::Cache;
 
 use crate::metadata::checkpoint::change::Change;
 use crate::metadata::checkpoint::tables::Table;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::namespace::limits::SNAPSHOTS_FOLDER;
 use crate::metadata::open::Namespace;
 use crate::metadata::records::PinState;
@@ -49,10 +49,7 @@ impl PathFinder {
 
     /// Returns a printable path from the volume root for each of `roots`. Roots without a named
     /// file are omitted.
-    pub fn paths(
-        &self,
-        roots: impl IntoIterator<Item = Cid>,
-    ) -> Result<HashMap<Cid, String>, MetadataError> {
+    pub fn paths(&self, roots: impl IntoIterator<Item = Cid>) -> Result<HashMap<Cid, String>> {
         let mut entries = Vec::new();
         let mut wanted = HashMap::new();
         for root in roots {
@@ -96,7 +93,7 @@ impl PathFinder {
         &self,
         roots: &[(Cid, u64)],
         limit: u64,
-    ) -> Result<HashMap<Cid, Vec<String>>, MetadataError> {
+    ) -> Result<HashMap<Cid, Vec<String>>> {
         let first = self.paths(roots.iter().map(|(root, _)| *root))?;
         let mut paths: HashMap<Cid, Vec<String>> =
             first.into_iter().map(|(root, path)| (root, vec![path])).collect();
@@ -125,7 +122,7 @@ impl PathFinder {
 
     /// Returns up to `limit` queued pins that are below their minimum replica count, riskiest
     /// first.
-    pub fn riskiest(&self, limit: usize) -> Result<Vec<Cid>, MetadataError> {
+    pub fn riskiest(&self, limit: usize) -> Result<Vec<Cid>> {
         let mut roots = Vec::new();
         for (_, root) in self.namespace.waiting_page(None)?.into_iter().take(limit) {
             let record = self.namespace.content(&root)?;
@@ -134,7 +131,7 @@ impl PathFinder {
         Ok(roots)
     }
 
-    fn content_of(&self, (directory, name): &Entry) -> Result<Option<Cid>, MetadataError> {
+    fn content_of(&self, (directory, name): &Entry) -> Result<Option<Cid>> {
         let entry = self.namespace.lookup(*directory, name);
         let inode = unless_removed(entry.and_then(|entry| self.namespace.inode(entry.ino)))?;
         Ok(inode.and_then(|inode| inode.content))
@@ -145,7 +142,7 @@ impl PathFinder {
         &self,
         mut wanted: HashMap<Cid, u64>,
         limit: usize,
-    ) -> Result<HashMap<Ino, HashMap<Ino, Cid>>, MetadataError> {
+    ) -> Result<HashMap<Ino, HashMap<Ino, Cid>>> {
         let (mut found, mut scanned) = (HashMap::<_, HashMap<_, _>>::new(), 0);
         if wanted.is_empty() {
             return Ok(found);
@@ -173,11 +170,7 @@ impl PathFinder {
     }
 
     /// Lists a directory once to find the names of `files`.
-    fn names_in(
-        &self,
-        directory: Ino,
-        mut files: HashMap<Ino, Cid>,
-    ) -> Result<Vec<(Cid, Entry)>, MetadataError> {
+    fn names_in(&self, directory: Ino, mut files: HashMap<Ino, Cid>) -> Result<Vec<(Cid, Entry)>> {
         let mut found = Vec::new();
         let mut after = 0;
         while let Some(page) =
@@ -196,7 +189,7 @@ impl PathFinder {
 }
 
 /// Maps `NotFound` to `None`, because files and directories may be removed during a lookup.
-fn unless_removed<T>(result: Result<T, MetadataError>) -> Result<Option<T>, MetadataError> {
+fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(MetadataError::NotFound) => Ok(None),
         result => result.map(Some),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::directory::Tree;
 use super::limits::MAX_DEPTH;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
 use crate::runtime::User;
@@ -34,7 +34,7 @@ impl Principal {
         tree: &Tree,
         (ino, record): (Ino, &InodeRecord),
         wanted: u32,
-    ) -> Result<bool, MetadataError> {
+    ) -> Result<bool> {
         Ok(match self {
             Self::Owner => true,
             Self::Anyone => tree.access_list(ino, record)?.allows_anyone(wanted),
@@ -48,7 +48,7 @@ impl Principal {
 
     /// Returns whether everything at and below `top` is readable, which access to its CID and DAG
     /// requires.
-    pub fn may_read_all(&self, tree: &Tree, top: Ino) -> Result<bool, MetadataError> {
+    pub fn may_read_all(&self, tree: &Tree, top: Ino) -> Result<bool> {
         let mut check = TreeCheck::new(top);
         loop {
             if let Some(allowed) = check.step(tree, self)? {
@@ -71,11 +71,7 @@ impl TreeCheck {
     }
 
     /// Returns the verdict, or `None` if another step is needed.
-    pub fn step(
-        &mut self,
-        tree: &Tree,
-        principal: &Principal,
-    ) -> Result<Option<bool>, MetadataError> {
+    pub fn step(&mut self, tree: &Tree, principal: &Principal) -> Result<Option<bool>> {
         if matches!(principal, Principal::Owner) {
             return Ok(Some(true));
         }
@@ -110,7 +106,7 @@ impl TreeCheck {
 
 impl Tree {
     /// Returns the inode's access ACL, or the equivalent of its mode.
-    fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl, MetadataError> {
+    fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl> {
         let stored = match record.has_xattrs.then(|| self.get_xattr(ino, acl::ACCESS)) {
             None | Some(Err(MetadataError::NoAttribute)) => None,
             Some(value) => Acl::parse(&value?),
@@ -125,7 +121,7 @@ impl Tree {
         top: Ino,
         copy: &mut InodeRecord,
         xattrs: &mut [(Vec<u8>, Vec<u8>)],
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let original = self.inode(top)?;
         let has_named_entries = !self.access_list(top, &original)?.is_minimal();
         let mut at = original.parent;

@@ -6,7 +6,7 @@ use super::entries::{
 };
 use super::limits::{MAX_DEPTH, MAX_LINKS};
 use crate::metadata::database::Tx;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, damaged};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
@@ -43,7 +43,7 @@ impl Entries {
         to: (Ino, &Name),
         mode: RenameMode,
         now: Timestamp,
-    ) -> Result<Option<Removed>, MetadataError> {
+    ) -> Result<Option<Removed>> {
         self.rename_and_walk(from, to, mode, now, false)
     }
 
@@ -56,7 +56,7 @@ impl Entries {
         mode: RenameMode,
         now: Timestamp,
         walk: bool,
-    ) -> Result<Option<Removed>, MetadataError> {
+    ) -> Result<Option<Removed>> {
         let whiteout = match mode {
             RenameMode::Whiteout { uid, gid } => {
                 Some((self.db.next_ino()?, whiteout(uid, gid, now)))
@@ -194,7 +194,7 @@ fn whiteout(uid: u32, gid: u32, now: Timestamp) -> NewNode {
 }
 
 /// Fails if moving `moved` into `into` would make a directory its own ancestor.
-fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> {
+fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
     let mut at = into;
     for _ in 0..MAX_DEPTH {
         if at == moved {
@@ -209,7 +209,7 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> 
 }
 
 /// Moves a file's quota charge when it is renamed into another directory.
-fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<(), MetadataError> {
+fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
     let old = tx.quotas_in(from)?;
     let new = tx.quotas_in(to)?;
     if old == new {
@@ -231,7 +231,7 @@ fn move_inode(
     to: Ino,
     now: Timestamp,
     replaced: Option<Cid>,
-) -> Result<(), MetadataError> {
+) -> Result<()> {
     let mut inode = tx.inode(ino)?;
     tx.flags(ino, &inode)?.permit_change()?;
     inode.ctime = now;

@@ -21,7 +21,7 @@ use super::tree_copy::{
 use super::view::TreeView;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::restore_points::browse::Views;
@@ -61,7 +61,7 @@ impl SnapshotNote {
     ///
     /// # Errors
     /// Fails with `TooNew` or `Damaged`.
-    pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
@@ -75,17 +75,13 @@ impl SnapshotNote {
     }
 }
 
-fn hidden(name: &Name) -> Result<Name, MetadataError> {
+fn hidden(name: &Name) -> Result<Name> {
     let bytes = [&b"."[..], name.as_bytes()].concat();
     Name::new(bytes).map_err(|_| MetadataError::Invalid("the snapshot name is too long"))
 }
 
 /// Renames an entry of the snapshots directory, keeping its cookie.
-fn rename(
-    tx: &mut Tx<'_>,
-    (from, to): (&Name, &Name),
-    now: Timestamp,
-) -> Result<(), MetadataError> {
+fn rename(tx: &mut Tx<'_>, (from, to): (&Name, &Name), now: Timestamp) -> Result<()> {
     let folder = Ino::SNAPSHOTS;
     let mut directory = tx.directory(folder)?;
     let dentry: DentryRecord = tx.get(&dentry_key(folder, from))?.ok_or(MetadataError::NotFound)?;
@@ -122,7 +118,7 @@ impl SnapshotTrees {
         self.changing.lock()
     }
 
-    pub fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>, MetadataError> {
+    pub fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>> {
         let mut found = Vec::new();
         for (name, dentry) in
             self.tree.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries
@@ -148,7 +144,7 @@ impl SnapshotTrees {
         (top, path): (Ino, &str),
         now: Timestamp,
         progress: CopyProgress<'_>,
-    ) -> Result<SnapshotNote, MetadataError> {
+    ) -> Result<SnapshotNote> {
         self.create_snapshot_of(&self.views.now()?, name, top, path, now, progress)
     }
 
@@ -161,7 +157,7 @@ impl SnapshotTrees {
         path: &str,
         now: Timestamp,
         progress: CopyProgress<'_>,
-    ) -> Result<SnapshotNote, MetadataError> {
+    ) -> Result<SnapshotNote> {
         if name.as_bytes().starts_with(b".") {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
@@ -206,7 +202,7 @@ impl SnapshotTrees {
         made
     }
 
-    pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<(), MetadataError> {
+    pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<()> {
         let _one = self.lock();
         self.clear_unfinished()?;
         if name.as_bytes().starts_with(b".") || !self.tree.has_snapshots()? {
@@ -225,7 +221,7 @@ impl SnapshotTrees {
         (parent, name): (Ino, &Name),
         now: Timestamp,
         progress: CopyProgress<'_>,
-    ) -> Result<(Ino, TreeCounts), MetadataError> {
+    ) -> Result<(Ino, TreeCounts)> {
         let view = self.views.now()?;
         let mut restoration = Restoration::default();
         self.copy_from(&view, top, parent, name, &mut restoration, now, progress)
@@ -242,7 +238,7 @@ impl SnapshotTrees {
         restoration: &mut Restoration,
         now: Timestamp,
         progress: CopyProgress<'_>,
-    ) -> Result<(Ino, TreeCounts), MetadataError> {
+    ) -> Result<(Ino, TreeCounts)> {
         let cookie = self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {
@@ -264,7 +260,7 @@ impl SnapshotTrees {
     }
 
     /// Allocates the next snapshot number, creating the snapshots directory on first use.
-    fn reserve_snapshot(&self, now: Timestamp) -> Result<u64, MetadataError> {
+    fn reserve_snapshot(&self, now: Timestamp) -> Result<u64> {
         self.db.run(|tx| {
             let key = keys::inode(Ino::SNAPSHOTS);
             let known: Option<InodeRecord> = tx.get(&key)?;
@@ -293,12 +289,12 @@ impl SnapshotTrees {
 
     /// Deletes incomplete snapshots left by a crash. Does nothing while a snapshot is being created
     /// or removed.
-    pub fn finish_snapshots(&self) -> Result<(), MetadataError> {
+    pub fn finish_snapshots(&self) -> Result<()> {
         self.changing.try_lock().map_or(Ok(()), |_one| self.clear_unfinished())
     }
 
     /// Deletes partially created and partially removed snapshots.
-    pub fn clear_unfinished(&self) -> Result<(), MetadataError> {
+    pub fn clear_unfinished(&self) -> Result<()> {
         if !self.tree.has_snapshots()? {
             return Ok(());
         }
@@ -323,7 +319,7 @@ impl SnapshotTrees {
     }
 
     /// Deletes a snapshot's rows from one table.
-    fn clear_rows(&self, table: u8, snapshot: u64, now: Timestamp) -> Result<(), MetadataError> {
+    fn clear_rows(&self, table: u8, snapshot: u64, now: Timestamp) -> Result<()> {
         let first = |snapshot| keys::number(table, Ino(0).in_snapshot(snapshot).0);
         let mut start = first(snapshot);
         let end = first(snapshot + 1);

@@ -13,7 +13,7 @@ use super::snapshots::SnapshotTrees;
 use super::view::TreeView;
 use crate::metadata::database::Tx;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
 use crate::metadata::restore_points::manage::RestorePoints;
@@ -34,7 +34,7 @@ pub struct TreeCounts {
 }
 
 /// Progress callback, called after each page. An error aborts the copy.
-pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
+pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<()>;
 
 /// The state that the copies of one restore share.
 #[derive(Debug, Default)]
@@ -54,12 +54,7 @@ impl Restoration {
     const LISTED_FILES: usize = 100;
 
     /// Returns whether a file is left out, and records it if so.
-    pub fn skips(
-        &mut self,
-        points: &RestorePoints,
-        ino: Ino,
-        inode: &InodeRecord,
-    ) -> Result<bool, MetadataError> {
+    pub fn skips(&mut self, points: &RestorePoints, ino: Ino, inode: &InodeRecord) -> Result<bool> {
         let root = inode.content.filter(|_| self.skips_lost_files && inode.kind == FileKind::File);
         if root.map_or(Ok(true), |root| points.is_stored(&root))? {
             return Ok(false);
@@ -131,7 +126,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     }
 
     /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
-    pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts), MetadataError> {
+    pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts)> {
         let copied = self.add(top, self.from.inode(top)?, slot)?;
         if let (InodeNumbering::Snapshot(_), Some(entry)) =
             (&self.numbers, self.entries.first_mut())
@@ -163,7 +158,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         Ok((copied, self.counts))
     }
 
-    fn number_of(&mut self, ino: Ino, linked: bool) -> Result<Ino, MetadataError> {
+    fn number_of(&mut self, ino: Ino, linked: bool) -> Result<Ino> {
         match &mut self.numbers {
             InodeNumbering::Snapshot(number) => Ok(ino.in_snapshot(*number)),
             InodeNumbering::Live(_, Restoration { links: given, .. }) => {
@@ -179,7 +174,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         }
     }
 
-    fn add(&mut self, ino: Ino, row: InodeRecord, slot: EntrySlot) -> Result<Ino, MetadataError> {
+    fn add(&mut self, ino: Ino, row: InodeRecord, slot: EntrySlot) -> Result<Ino> {
         let is_directory = row.kind == FileKind::Directory;
         let linked = !is_directory && row.nlink > 1;
         let new = self.number_of(ino, linked)?;
@@ -217,7 +212,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         Ok(new)
     }
 
-    fn write(&mut self) -> Result<(), MetadataError> {
+    fn write(&mut self) -> Result<()> {
         let entries = std::mem::take(&mut self.entries);
         let below = match self.numbers {
             InodeNumbering::Snapshot(_) => None,
@@ -241,7 +236,7 @@ fn put_all(
     from: &dyn Reader,
     now: Timestamp,
     below: Option<Ino>,
-) -> Result<TreeCounts, MetadataError> {
+) -> Result<TreeCounts> {
     let mut counts = TreeCounts::default();
     // The record of the previous entry's parent directory.
     let mut last: Option<(Ino, InodeRecord)> = None;
@@ -283,7 +278,7 @@ fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
 }
 
 /// Adds a hard link to an inode that was already copied.
-fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<(), MetadataError> {
+fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<()> {
     if known.nlink == 1 {
         count_link(tx, entry.ino, known.parent, 1)?;
     }
@@ -299,7 +294,7 @@ fn put_node(
     now: Timestamp,
     below: Option<Ino>,
     counts: &mut TreeCounts,
-) -> Result<(), MetadataError> {
+) -> Result<()> {
     let inode = &entry.inode;
     match inode.kind {
         FileKind::Directory => counts.directories += 1,

@@ -7,7 +7,7 @@ use super::quota::records::XATTR as QUOTA_XATTR;
 use super::xattrs;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode};
 use crate::types::{Cid, Ino, Name};
@@ -26,7 +26,7 @@ impl<'n> TreeView<'n> {
     }
 
     /// Resolves a path below `top` without following symbolic links.
-    pub fn resolve(&self, top: Ino, names: &[Name]) -> Result<Option<Ino>, MetadataError> {
+    pub fn resolve(&self, top: Ino, names: &[Name]) -> Result<Option<Ino>> {
         let mut at = top;
         for name in names {
             let key = keys::under(keys::DENTRY, at, name.as_bytes());
@@ -41,7 +41,7 @@ impl<'n> TreeView<'n> {
         &self,
         directory: Ino,
         visit: &mut dyn FnMut(&Name, Ino) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let mut after = None;
         loop {
             let mut page = self.entries_after(directory, after.as_ref())?;
@@ -54,7 +54,7 @@ impl<'n> TreeView<'n> {
 
     /// Returns the names that lead from the root to an inode, or `None` if it has no name. Scans
     /// every ancestor directory.
-    pub fn path_of(&self, mut ino: Ino) -> Result<Option<Vec<Name>>, MetadataError> {
+    pub fn path_of(&self, mut ino: Ino) -> Result<Option<Vec<Name>>> {
         let mut names = Vec::new();
         while ino != Ino::ROOT && names.len() < MAX_DEPTH {
             let parent = self.inode(ino)?.parent;
@@ -71,22 +71,22 @@ impl<'n> TreeView<'n> {
         Ok((ino == Ino::ROOT).then_some(names))
     }
 
-    fn row<T: Stored>(&self, key: &[u8]) -> Result<T, MetadataError> {
+    fn row<T: Stored>(&self, key: &[u8]) -> Result<T> {
         decode(key, &self.rows.get(key)?.ok_or_else(|| damaged(key, "the row is missing"))?)
     }
 
-    pub fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         self.row(&keys::inode(ino))
     }
 
     /// Like [`TreeView::inode`], for an inode that need not exist.
-    pub fn find_inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
+    pub fn find_inode(&self, ino: Ino) -> Result<Option<InodeRecord>> {
         let key = keys::inode(ino);
         self.rows.get(&key)?.map(|value| decode(&key, &value)).transpose()
     }
 
     /// Returns whether `directory` is `top` or lies below it.
-    pub fn is_at_or_below(&self, mut directory: Ino, top: Ino) -> Result<bool, MetadataError> {
+    pub fn is_at_or_below(&self, mut directory: Ino, top: Ino) -> Result<bool> {
         for _ in 0..MAX_DEPTH {
             if top == Ino::ROOT || directory == top {
                 return Ok(true);
@@ -100,32 +100,28 @@ impl<'n> TreeView<'n> {
         Ok(true)
     }
 
-    pub fn content(&self, root: &Cid) -> Result<ContentRecord, MetadataError> {
+    pub fn content(&self, root: &Cid) -> Result<ContentRecord> {
         self.row(&keys::of_cid(keys::CONTENT, root))
     }
 
-    pub fn find_content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError> {
+    pub fn find_content(&self, root: &Cid) -> Result<Option<ContentRecord>> {
         let key = keys::of_cid(keys::CONTENT, root);
         self.rows.get(&key)?.map(|value| decode(&key, &value)).transpose()
     }
 
     /// Returns the names and values of the extended attributes that users can see.
-    pub fn xattrs(&self, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
+    pub fn xattrs(&self, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         xattrs::all_of(self.rows.as_ref(), ino)
     }
 
     /// Returns a directory's own quota, as the text of its `QuotaLimits`.
-    pub fn quota(&self, ino: Ino) -> Result<Option<String>, MetadataError> {
+    pub fn quota(&self, ino: Ino) -> Result<Option<String>> {
         let value = self.rows.get(&keys::under(keys::XATTR, ino, QUOTA_XATTR))?;
         Ok(value.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
 
     /// Returns the next entries of a directory in the order of their names, and none at the end.
-    pub fn entries_after(
-        &self,
-        directory: Ino,
-        after: Option<&Name>,
-    ) -> Result<Vec<(Name, Ino)>, MetadataError> {
+    pub fn entries_after(&self, directory: Ino, after: Option<&Name>) -> Result<Vec<(Name, Ino)>> {
         let page = self.dentries_after(directory, after)?;
         Ok(page.into_iter().map(|(name, dentry)| (name, dentry.ino)).collect())
     }
@@ -134,7 +130,7 @@ impl<'n> TreeView<'n> {
         &self,
         directory: Ino,
         after: Option<&Name>,
-    ) -> Result<Vec<(Name, DentryRecord)>, MetadataError> {
+    ) -> Result<Vec<(Name, DentryRecord)>> {
         let prefix = keys::number(keys::DENTRY, directory.0);
         let start = [prefix.as_slice(), after.map_or(&[][..], Name::as_bytes), &[0]].concat();
         let rows = self.rows.page(&start, &keys::end_of(&prefix), PAGE)?;

@@ -3,7 +3,7 @@
 use super::inodes::InodeEditor;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::types::{Ino, Timestamp};
 
@@ -14,10 +14,7 @@ pub(super) fn is_internal(name: &[u8]) -> bool {
 }
 
 /// Returns all of an inode's attributes that are visible to applications.
-pub(super) fn all_of(
-    reader: &dyn Reader,
-    ino: Ino,
-) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
+pub(super) fn all_of(reader: &dyn Reader, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let prefix = keys::number(keys::XATTR, ino.0);
     let mut all = Vec::new();
     reader.each(&prefix, |key, value| {
@@ -38,7 +35,7 @@ impl InodeEditor {
         value: &[u8],
         (create, replace): (bool, bool),
         now: Timestamp,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         if is_internal(name) {
             return Err(MetadataError::NotPermitted("this attribute is reserved for internal use"));
         }
@@ -59,7 +56,7 @@ impl InodeEditor {
         })
     }
 
-    pub fn remove_xattr(&self, ino: Ino, name: &[u8], now: Timestamp) -> Result<(), MetadataError> {
+    pub fn remove_xattr(&self, ino: Ino, name: &[u8], now: Timestamp) -> Result<()> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);
         }

@@ -44,86 +44,44 @@ forward! {
 forward! {
     Namespace => notes;
     /// Stores the active alarms for the volume's next writer session.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn store_alarms(&self, json: &[u8]) -> Result<(), MetadataError>;
     /// Returns the value saved by [`Namespace::store_alarms`].
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn stored_alarms(&self) -> Result<Option<Vec<u8>>, MetadataError>;
     /// Stores the current month's backend read and request totals.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn store_spending(&self, json: &[u8]) -> Result<(), MetadataError>;
     /// Returns the value saved by [`Namespace::store_spending`].
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn stored_spending(&self) -> Result<Option<Vec<u8>>, MetadataError>;
 }
 
 forward! {
     Namespace => backends;
     /// Returns the record of every backend that has one.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>, MetadataError>;
     /// Returns whether the user has paused the replication queue.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn is_queue_paused(&self) -> Result<bool, MetadataError>;
     /// Pauses or resumes the replication queue.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn set_queue_paused(&self, paused: bool) -> Result<(), MetadataError>;
     /// Returns whether the local store was last recorded as a cache. In that mode no content record
     /// lists a local replica.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn is_cache_noted(&self) -> Result<bool, MetadataError>;
     /// Records whether the local store is a cache.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn note_cache(&self, cache: bool) -> Result<(), MetadataError>;
     /// Stores a backend's record, or deletes it if `record` is `None`. The backend's replicas must
     /// be removed before its record. If `trusted_since` changes, it must be later than the last
     /// check of every replica on the backend.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn set_backend_record(&self, id: &BackendId, record: Option<&BackendRecord>)
         -> Result<(), MetadataError>;
     /// Returns all migration jobs, ordered by number.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError>;
     /// Stores a migration job, or deletes it if `record` is `None`.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn set_move(&self, number: u32, record: Option<&MoveRecord>) -> Result<(), MetadataError>;
 }
 
 forward! {
     Namespace => policies;
     /// Returns every policy number with its expression.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError>;
     /// Assigns `expression` to a policy number.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn keep_policy(&self, number: u32, expression: &str) -> Result<(), MetadataError>;
     /// Sets an inode's policy and requests a walk in the same transaction. An empty policy inherits
     /// from the parent.
@@ -132,35 +90,17 @@ forward! {
     /// Fails with `NotFound`, `Storage` or `Contended`.
     fn set_policy(&self, ino: Ino, text: &str) -> Result<InodeRecord, MetadataError>;
     /// Requests a policy walk starting at `ino`.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn request_walk(&self, ino: Ino) -> Result<(), MetadataError>;
     /// Returns the pending policy walks, each with its token.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn walks_due(&self) -> Result<Vec<(Ino, u64)>, MetadataError>;
     /// Marks a walk as finished. A walk that was requested in the meantime stays pending.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn walk_done(&self, ino: Ino, token: u64) -> Result<(), MetadataError>;
     /// Returns the mark last passed to [`Namespace::note_policies`].
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn noted_policies(&self) -> Result<Option<u64>, MetadataError>;
     /// Records that the configured policies identified by `mark` have been applied to all pins.
     /// This makes a checkpoint due, because the manifest includes the policies.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn note_policies(&self, mark: u64) -> Result<(), MetadataError>;
     /// Visits the inodes that have their own policy. Scans the whole inode table.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn each_policy(&self, visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>)
         -> Result<(), MetadataError>;
 }
@@ -181,25 +121,13 @@ forward! {
     /// or `Storage`.
     fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError>;
     /// Deletes a staged record after its bytes were sealed or discarded.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn delete_staged(&self, ino: Ino) -> Result<(), MetadataError>;
     /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
     /// the leaf has no row, and `None` if there is no staged record.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>, MetadataError>;
     /// Returns the value that each staged record stores for `leaf`, paired with `leaf`.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>, MetadataError>;
     /// Returns all staged records with their bitmaps.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>, MetadataError>;
 }
 
@@ -222,45 +150,24 @@ forward! {
     /// Fails with `NotFound`, `Storage`, `NoSpace` or `Contended`.
     fn settle_empty(&self, ino: Ino) -> Result<(), MetadataError>;
     /// Returns the content record of `root`, if any.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError>;
     /// Returns the replication queue row of `root`, if any.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn queue_row(&self, root: &Cid) -> Result<Option<QueueRecord>, MetadataError>;
     /// Returns up to `limit` content records after `after`, in CID byte order.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn contents_page(&self, after: Option<&Cid>, limit: usize)
         -> Result<Vec<(Cid, ContentRecord)>, MetadataError>;
     /// Returns up to `limit` queue rows after `after`, in CID byte order.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn queue_page(&self, after: Option<&Cid>, limit: usize)
         -> Result<Vec<(Cid, QueueRecord)>, MetadataError>;
     /// Updates the replicas, pin state, limits and queue rows of `roots`, many per transaction.
     ///
     /// Missing records are skipped, `refs` is never changed, and unreferenced content gets no queue
     /// row. After a conflict, `change` may run again for the same root with the current rows.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn update_contents(&self, roots: &[Cid], change: &mut ContentChange<'_>)
         -> Result<(), MetadataError>;
     /// Applies `change` to every content record, page by page, and returns the number of records.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn update_all_contents(&self, change: &mut ContentChange<'_>) -> Result<u64, MetadataError>;
     /// Visits every content record in one snapshot, until `visit` breaks.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn each_content(&self, visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>)
         -> Result<(), MetadataError>;
     /// Records read times, in seconds, on records that are at least `apart_s` out of date. The rows
@@ -271,15 +178,9 @@ forward! {
     fn set_contents_read(&self, times: &[(Cid, i64)], apart_s: i64)
         -> Result<(), MetadataError>;
     /// Removes a departed backend's replicas from every content record.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn forget_backend(&self, backend: &BackendId) -> Result<u64, MetadataError>;
     /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
     /// with its index key. An empty page marks the end.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>, MetadataError>;
 }
 
@@ -301,18 +202,12 @@ forward! {
     /// Returns the number of unsealed events.
     fn event_rows(&self) -> u64;
     /// Visits the unsealed events from number `from` on, in one snapshot.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn visit_events(
         &self,
         from: u64,
         visit: &mut dyn FnMut(u64, EventRecord) -> ControlFlow<()>,
     ) -> Result<(), MetadataError>;
     /// Deletes the rows of the events below `end`, which must be in durable files.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn events_sealed(&self, end: u64) -> Result<(), MetadataError>;
     /// Loads the unsealed events of a recovered checkpoint. `sealed` is the first number after the
     /// sealed files. Subsequent events get unused numbers.
@@ -330,9 +225,6 @@ forward! {
     Namespace => marks;
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
     /// visited once, with its replicas. Events and restore points are not visited.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn each_row(&self, tables: &[Table], visit: &mut dyn FnMut(Change) -> ControlFlow<()>)
         -> Result<(), MetadataError>;
     /// Visits the rows for a delta (`only_marked`) or a base.
@@ -365,14 +257,8 @@ forward! {
     /// Records that checkpoint `sequence` is about to be written. [`Namespace::snapshot_rows`]
     /// makes the record durable, so the database knows the number of every existing checkpoint
     /// unless it has lost acknowledged writes.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn note_checkpoint(&self, sequence: u64) -> Result<(), MetadataError>;
     /// Returns the sequence number of the newest checkpoint that was started, or 0 if none was.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn noted_checkpoint(&self) -> Result<u64, MetadataError>;
     /// Clears the marks covered by `token`. Call this once the checkpoint is durable. Rows that
     /// changed again are marked in a later epoch and stay dirty.
@@ -381,19 +267,10 @@ forward! {
     /// Fails with `Storage`. The remaining marks are then included in the next checkpoint.
     fn clear_marks(&self, token: &MarkToken) -> Result<(), MetadataError>;
     /// Returns whether anything changed since the marks were cleared. O(1).
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn has_marks(&self) -> Result<bool, MetadataError>;
     /// Returns whether [`Namespace::rows_since`] has anything to visit. O(1).
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn has_changed_since(&self, token: &MarkToken) -> Result<bool, MetadataError>;
     /// Counts the marks pending for the next delta, by scanning them.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn mark_count(&self) -> Result<u64, MetadataError>;
 }
 
@@ -419,9 +296,6 @@ forward! {
     /// Like [`Namespace::update_all_contents`], for a freshly loaded tree that is not in use yet.
     /// Uses a single commit that blocks all others, and marks no rows dirty. Intended for state
     /// that every recovery recomputes.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     fn update_loaded_contents(&self, change: &mut ContentChange<'_>)
         -> Result<u64, MetadataError>;
 }
@@ -453,9 +327,6 @@ impl Namespace {
     ///
     /// At most `max_examined` rows are read, so the cost does not depend on how selective the
     /// filter is. A page may therefore be empty without being the last.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn pins_page(
         &self,
         order: &PinOrder,

@@ -21,9 +21,6 @@ forward! {
     /// Visits every file with content at or below `top`. Returns false if `visit` stopped the walk.
     ///
     /// Holds only the pending directories and one page of entries in memory.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn each_file(&self, top: Ino, visit: &mut dyn FnMut(Ino, &Cid) -> ControlFlow<()>)
         -> Result<bool, MetadataError>;
     /// Visits every entry below the directory `top`, with its parent. Returns false if `visit`
@@ -37,9 +34,6 @@ forward! {
     /// An entry that exists throughout a listing is returned exactly once, regardless of other
     /// changes between pages (POSIX readdir). A missing inode or a non-directory yields an empty
     /// page.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn read_directory(&self, ino: Ino, after: u64, limit: usize)
         -> Result<DirectoryPage, MetadataError>;
     /// Returns each directory that links to this inode, without duplicates.
@@ -70,14 +64,8 @@ forward! {
     /// Fails with `NotFound`.
     fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError>;
     /// Returns the orphans (`nlink` 0), which are still open or were left by a crash.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn orphans(&self) -> Result<Vec<Ino>, MetadataError>;
     /// Returns whether a snapshot was ever created.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn has_snapshots(&self) -> Result<bool, MetadataError>;
     /// Returns the value of an extended attribute.
     ///
@@ -85,9 +73,6 @@ forward! {
     /// Fails with `NoAttribute`.
     fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, MetadataError>;
     /// Returns the names of an inode's extended attributes, excluding Cairn's internal ones.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError>;
 }
 
@@ -102,9 +87,6 @@ forward! {
         -> Result<Created, MetadataError>;
     /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
     /// charged to any quota.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn create_orphan(&self, node: &NewNode) -> Result<Created, MetadataError>;
     /// Creates a hard link to an inode.
     ///
@@ -201,9 +183,6 @@ forward! {
         -> Result<(), MetadataError>;
     /// Deletes an orphan's rows and releases its content reference. Does nothing if the inode was
     /// linked again or is already deleted.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn reap(&self, ino: Ino) -> Result<(), MetadataError>;
     /// Removes an extended attribute.
     ///
@@ -216,9 +195,6 @@ forward! {
     Namespace => quota;
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn recount_quotas(&self) -> Result<(), MetadataError>;
     /// Sets a directory's quota or changes its limits.
     ///
@@ -255,18 +231,12 @@ forward! {
     /// Fails with `NotFound` or `Storage`.
     fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError>;
     /// Returns all quotas at and below a directory.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError>;
 }
 
 forward! {
     Namespace => snapshots;
     /// Returns the name, root inode and note of every snapshot, oldest first.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>, MetadataError>;
     /// Removes a snapshot. Content that nothing else refers to can then be garbage-collected.
     ///
@@ -290,15 +260,9 @@ forward! {
     /// `repair` fixes everything that can be derived from other rows. Inodes without a name are
     /// moved to `/lost+found`; none is discarded. Repair is not safe against concurrent changes, so
     /// use it only on an unmounted volume.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn check(&self, repair: bool, report: &mut dyn FnMut(Problem))
         -> Result<u64, MetadataError>;
     /// Recomputes the volume-wide counters from the rows and stores them.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     fn recount(&self) -> Result<(), MetadataError>;
 }
 

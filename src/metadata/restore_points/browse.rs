@@ -16,7 +16,7 @@ use super::records::{Points, RestorePoint};
 use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::DirectoryPage;
 use crate::metadata::namespace::entries::{NewNode, new_inode};
@@ -63,7 +63,7 @@ fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint
 }
 
 /// Moves the inode numbers in the value of the live row `key` into `slot`, below `folder`.
-fn translated(key: &[u8], value: &[u8], slot: u64, folder: Ino) -> Result<Vec<u8>, MetadataError> {
+fn translated(key: &[u8], value: &[u8], slot: u64, folder: Ino) -> Result<Vec<u8>> {
     Ok(match key[0] {
         keys::INODE => {
             let inode: InodeRecord = decode(key, value)?;
@@ -90,7 +90,7 @@ impl BrowsingReader<'_> {
 }
 
 impl Reader for BrowsingReader<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let Some(ino) = browsed_ino(key) else { return self.rows.get(key) };
         if ino.lists_points() {
             let name = keys::rest_of(key).unwrap_or_default();
@@ -111,7 +111,7 @@ impl Reader for BrowsingReader<'_> {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let Some(ino) = browsed_ino(start) else { return self.rows.scan(start, end, visit) };
         if ino.lists_points() && start[0] == keys::DENTRY {
             return Err(MetadataError::Invalid("name one of the restore points"));
@@ -137,12 +137,12 @@ component! {
 
 impl Views {
     /// Returns the tree as it is now.
-    pub fn now(&self) -> Result<TreeView<'_>, MetadataError> {
+    pub fn now(&self) -> Result<TreeView<'_>> {
         Ok(TreeView::new(BrowsingReader { views: self, rows: self.db.engine.snapshot()? }))
     }
 
     /// Returns the tree at a restore point, or `NotFound` if that has been removed.
-    pub fn at(&self, number: u64) -> Result<TreeView<'_>, MetadataError> {
+    pub fn at(&self, number: u64) -> Result<TreeView<'_>> {
         let rows = self.db.engine.snapshot()?;
         // Checked afterwards: a point that still exists had all of its versions in the snapshot.
         let points = self.db.restore_points();
@@ -153,7 +153,7 @@ impl Views {
     }
 
     /// Returns a snapshot in which the rows of `ino` can be read.
-    pub fn snapshot_with(&self, ino: Ino) -> Result<Box<dyn Reader + '_>, MetadataError> {
+    pub fn snapshot_with(&self, ino: Ino) -> Result<Box<dyn Reader + '_>> {
         let rows = self.db.engine.snapshot()?;
         Ok(if ino.is_in_restore_points() {
             Box::new(BrowsingReader { views: self, rows })
@@ -163,7 +163,7 @@ impl Views {
     }
 
     /// Reads an inode, an entry or an extended attribute.
-    pub fn tree_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn tree_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match browsed_ino(key) {
             Some(ino) => self.snapshot_with(ino)?.get(key),
             None => self.db.engine.get(key),
@@ -172,7 +172,7 @@ impl Views {
 
     /// Only the user of the daemon may enter, because a point has the permissions of its time, and
     /// nobody chose to keep it.
-    fn folder_of_points(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    fn folder_of_points(&self, ino: Ino) -> Result<InodeRecord> {
         let newest = self.db.restore_points().all.last().map(|point| point.created);
         let folder = new_inode(&NewNode {
             kind: FileKind::Directory,
@@ -226,7 +226,7 @@ impl Views {
         ino: Ino,
         after: u64,
         limit: usize,
-    ) -> Result<DirectoryPage, MetadataError> {
+    ) -> Result<DirectoryPage> {
         if ino.lists_points() {
             return Ok(self.page_of_points(ino, after, limit));
         }
@@ -258,7 +258,7 @@ impl Views {
     }
 
     /// Returns the committed tree. No transaction commits between `at_cut` and the view.
-    pub fn at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>, MetadataError> {
+    pub fn at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>> {
         let _commits = self.db.commit_state.lock();
         at_cut();
         self.now()

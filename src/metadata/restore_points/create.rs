@@ -10,7 +10,7 @@ use super::manage::{RestorePoints, put_point};
 use super::records::{LAST_NUMBER, PointKind, Points, RestorePoint, Version, VersionKey};
 use crate::metadata::catalog::contents::ContentCommit;
 use crate::metadata::database::Tx;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
@@ -34,7 +34,7 @@ impl Tx<'_> {
         points: &Points,
         point: &RestorePoint,
         commit: &ContentCommit,
-    ) -> Result<u64, MetadataError> {
+    ) -> Result<u64> {
         let row = &keys::inode(commit.ino);
         let key = VersionKey { row, number: point.number };
         let stored = self.inner.get(&key.encode())?;
@@ -83,7 +83,7 @@ impl RestorePoints {
         kind: PointKind<'_>,
         now: Timestamp,
         mut at_cut: impl FnMut(),
-    ) -> Result<RestorePoint, MetadataError> {
+    ) -> Result<RestorePoint> {
         self.edit_points(|tx, points, stats| {
             if points.all.len() >= MAX_POINTS {
                 return Err(MetadataError::Invalid(
@@ -120,7 +120,7 @@ impl RestorePoints {
         &self,
         mut point: RestorePoint,
         commits: &[ContentCommit],
-    ) -> Result<RestorePoint, MetadataError> {
+    ) -> Result<RestorePoint> {
         for page in commits.chunks(PAGE) {
             let points = self.db.restore_points();
             let old_bytes: u64 = self.db.run(|tx| {
@@ -150,7 +150,7 @@ impl RestorePoints {
     }
 
     /// Gives up the unfinished point.
-    pub fn abandon(&self) -> Result<(), MetadataError> {
+    pub fn abandon(&self) -> Result<()> {
         self.has_unswept_versions.store(true, Ordering::Release);
         self.edit_points(|_, points, _| {
             points.unfinished = None;

@@ -16,7 +16,7 @@ use crate::metadata::catalog::contents::ContentCommit;
 use crate::metadata::database::Tx;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::records::{Stored, damaged, decode};
 use crate::types::{Cid, Ino, Timestamp};
 
@@ -52,9 +52,7 @@ fn key_of(root: &Cid) -> Vec<u8> {
 }
 
 /// Returns all deltas, by the root that each rebuilds.
-pub(crate) fn load_deltas(
-    reader: &dyn Reader,
-) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
+pub(crate) fn load_deltas(reader: &dyn Reader) -> Result<HashMap<Cid, VersionDelta>> {
     let mut rows = Vec::new();
     reader.each(DELTAS, |key, value| {
         let root = Cid::try_from(&key[DELTAS.len()..]).map_err(|e| damaged(key, e.to_string()));
@@ -71,12 +69,7 @@ struct Needed {
 }
 
 impl Tx<'_> {
-    fn remove_delta(
-        &mut self,
-        root: &Cid,
-        delta: &VersionDelta,
-        now: Timestamp,
-    ) -> Result<(), MetadataError> {
+    fn remove_delta(&mut self, root: &Cid, delta: &VersionDelta, now: Timestamp) -> Result<()> {
         for content in delta.references() {
             self.release_content(&content, now.seconds)?;
         }
@@ -89,7 +82,7 @@ impl Tx<'_> {
         root: &Cid,
         delta: &VersionDelta,
         now: Timestamp,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let Some(base) = &delta.base else { return Ok(()) };
         let has_base_reference = if delta.has_base_reference {
             self.release_content(base, now.seconds)?;
@@ -103,20 +96,17 @@ impl Tx<'_> {
 }
 
 impl RestorePoints {
-    pub fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>, MetadataError> {
+    pub fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>> {
         self.db.row(&key_of(root))
     }
 
-    pub fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
+    pub fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>> {
         load_deltas(self.db.engine.snapshot()?.as_ref())
     }
 
     /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
     /// or if one of them or their base is no longer stored.
-    pub fn deltas_to_rebuild(
-        &self,
-        root: &Cid,
-    ) -> Result<Option<Vec<VersionDelta>>, MetadataError> {
+    pub fn deltas_to_rebuild(&self, root: &Cid) -> Result<Option<Vec<VersionDelta>>> {
         let Some(newest) = self.version_delta(root)? else { return Ok(None) };
         let has_base =
             newest.base.map_or(Ok(true), |base| self.catalog.is_stored_in_blocks(&base))?;
@@ -148,7 +138,7 @@ impl RestorePoints {
         delta: &VersionDelta,
         data: &ContentCommit,
         now: Timestamp,
-    ) -> Result<bool, MetadataError> {
+    ) -> Result<bool> {
         self.db.run(|tx| {
             let base = delta.base.filter(|_| delta.previous.is_none());
             if let Some(base) = &base
@@ -173,8 +163,8 @@ impl RestorePoints {
     pub fn sweep_deltas(
         &self,
         now: Timestamp,
-        is_local: &dyn Fn(&Cid) -> Result<bool, MetadataError>,
-    ) -> Result<bool, MetadataError> {
+        is_local: &dyn Fn(&Cid) -> Result<bool>,
+    ) -> Result<bool> {
         let _one = self.version_sweep.lock();
         let before = self.db.restore_points();
         let deltas = self.version_deltas()?;
@@ -208,7 +198,7 @@ impl RestorePoints {
         Ok(self.db.restore_points().last_number == before.last_number)
     }
 
-    fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed, MetadataError> {
+    fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed> {
         let points = self.db.restore_points();
         let mut predecessor = Predecessor::default();
         let mut needed = Needed::default();

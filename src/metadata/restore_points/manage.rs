@@ -10,13 +10,13 @@ use crate::metadata::catalog::contents::Catalog;
 use crate::metadata::catalog::stats::Stats;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::traits::{Commit, transact};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
 use crate::types::Cid;
 use crate::types::macros::component;
 
-pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), MetadataError> {
+pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
     let key = point_key(point.number);
     tx.inner.put(&key, &json);
@@ -41,7 +41,7 @@ impl RestorePoints {
     }
 
     /// Reads the points from rows that were just opened or loaded.
-    pub fn load(&self) -> Result<(), MetadataError> {
+    pub fn load(&self) -> Result<()> {
         let points = Points::load(self.db.engine.snapshot()?.as_ref())?;
         self.has_unswept_versions.store(points.last_number > 0, Ordering::Release);
         *self.db.points.write() = Arc::new(points);
@@ -49,7 +49,7 @@ impl RestorePoints {
     }
 
     /// Returns the [`RestorePoint::state`] of the newest point, if the tree has not changed since.
-    pub fn unchanged_state(&self) -> Result<Option<u64>, MetadataError> {
+    pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let points = self.db.restore_points();
         let key = keys::UNCHANGED_SINCE;
         let since: Option<u64> = self.db.engine.get(key)?.map(|v| decode(key, &v)).transpose()?;
@@ -59,8 +59,8 @@ impl RestorePoints {
     /// Changes the points while no other transaction commits. Those in progress are retried.
     pub(super) fn edit_points<T>(
         &self,
-        mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T, MetadataError>,
-    ) -> Result<T, MetadataError> {
+        mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T>,
+    ) -> Result<T> {
         self.db.engine.admit()?;
         let mut state = self.db.commit_state.lock();
         let mut points = Points::clone(&self.db.restore_points());
@@ -76,7 +76,7 @@ impl RestorePoints {
 
     /// Removes those of the points that are not held, and returns their count. Their versions stay
     /// until [`Self::sweep_versions`].
-    pub fn remove(&self, numbers: &[u64]) -> Result<u64, MetadataError> {
+    pub fn remove(&self, numbers: &[u64]) -> Result<u64> {
         if numbers.is_empty() {
             return Ok(0);
         }
@@ -94,7 +94,7 @@ impl RestorePoints {
     }
 
     /// Keeps an automatic point from expiring for `seconds` of mounted time, and returns it.
-    pub fn keep(&self, number: u64, seconds: u64) -> Result<RestorePoint, MetadataError> {
+    pub fn keep(&self, number: u64, seconds: u64) -> Result<RestorePoint> {
         self.edit_points(|tx, points, _| {
             let until_s = points.clock.seconds().saturating_add(seconds);
             let point = points.all.iter_mut().find(|point| point.number == number);
@@ -106,7 +106,7 @@ impl RestorePoints {
 
     /// Stores the clock by which points age, if one can expire. A crash sets it back to the last
     /// call, so that points stay longer.
-    pub fn save_mounted_time(&self) -> Result<(), MetadataError> {
+    pub fn save_mounted_time(&self) -> Result<()> {
         let points = self.db.restore_points();
         if points.all.iter().all(RestorePoint::is_pinned) {
             return Ok(());
@@ -119,7 +119,7 @@ impl RestorePoints {
     }
 
     /// Sets or ends a hold. The references of existing versions follow in the next sweep.
-    pub fn hold(&self, number: u64, held: bool) -> Result<(), MetadataError> {
+    pub fn hold(&self, number: u64, held: bool) -> Result<()> {
         self.edit_points(|tx, points, _| {
             let point = points.all.iter_mut().find(|point| point.number == number);
             let point = point.ok_or(MetadataError::NotFound)?;
@@ -131,7 +131,7 @@ impl RestorePoints {
     }
 
     /// Returns whether a file that gets `root` as its content can be expected to be readable.
-    pub fn is_stored(&self, root: &Cid) -> Result<bool, MetadataError> {
+    pub fn is_stored(&self, root: &Cid) -> Result<bool> {
         Ok(self.catalog.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
     }
 }

@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Deref};
 use super::records::{VERSIONS, Version, VersionKey, versioned_ino};
 use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 
 /// Maximum number of changed rows that a scan holds in memory.
@@ -25,7 +25,7 @@ pub(crate) struct PointReader<R> {
 
 impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
     /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
-    fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>, MetadataError> {
+    fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>> {
         let mut page = Vec::<EarlierRow>::new();
         let [from, to] = [start, end].map(|key| [VERSIONS, key].concat());
         self.rows.try_scan::<MetadataError>(&from, &to, |encoded, value| {
@@ -42,7 +42,7 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
 }
 
 impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
-    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
         let [start, end] = [self.number, u64::MAX].map(|number| VersionKey { row, number });
         if versioned_ino(row).is_some()
             && let Some((_, value)) = self.rows.first(&start.encode(), &end.encode())?
@@ -58,7 +58,7 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         if !matches!(start.first(), Some(&(keys::DENTRY | keys::XATTR))) {
             return Err(MetadataError::Invalid("this table has no earlier versions"));
         }

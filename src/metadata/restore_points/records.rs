@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::clock::MountedClock;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged, decode};
 use crate::types::{Cid, Ino, Timestamp};
@@ -114,7 +114,7 @@ pub(crate) struct Points {
 }
 
 impl Points {
-    pub fn load(reader: &dyn Reader) -> Result<Self, MetadataError> {
+    pub fn load(reader: &dyn Reader) -> Result<Self> {
         let last = reader.get(LAST_NUMBER)?.map(|value| decode(LAST_NUMBER, &value)).transpose()?;
         let mut all = Vec::new();
         reader.each(POINTS, |key, value| {
@@ -181,7 +181,7 @@ impl<'k> VersionKey<'k> {
         [VERSIONS, self.row, &[0], &self.number.to_be_bytes()].concat()
     }
 
-    pub fn decode(key: &'k [u8]) -> Result<Self, MetadataError> {
+    pub fn decode(key: &'k [u8]) -> Result<Self> {
         let parts = key.strip_prefix(VERSIONS).and_then(<[u8]>::split_last_chunk::<8>);
         match parts {
             Some(([row @ .., 0], number)) => Ok(Self { row, number: u64::from_be_bytes(*number) }),
@@ -204,7 +204,7 @@ impl<'v> Version<'v> {
         self.row.map_or(vec![0], |row| [&[1 + u8::from(self.has_reference)], row].concat())
     }
 
-    pub fn decode(key: &[u8], value: &'v [u8]) -> Result<Self, MetadataError> {
+    pub fn decode(key: &[u8], value: &'v [u8]) -> Result<Self> {
         match value {
             [0] => Ok(Self { row: None, has_reference: false }),
             [tag @ (1 | 2), row @ ..] => Ok(Self { row: Some(row), has_reference: *tag == 2 }),
@@ -213,7 +213,7 @@ impl<'v> Version<'v> {
     }
 
     /// Returns the inode, if this is a version of the row `key` in which one existed.
-    pub fn inode(self, key: &[u8]) -> Result<Option<InodeRecord>, MetadataError> {
+    pub fn inode(self, key: &[u8]) -> Result<Option<InodeRecord>> {
         let row = self.row.filter(|_| key.first() == Some(&keys::INODE));
         row.map(|row| decode(key, row)).transpose()
     }

@@ -9,7 +9,7 @@ use super::manage::RestorePoints;
 use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
 use crate::metadata::database::Tx;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
 use crate::types::{Cid, Ino, Name, Timestamp};
@@ -51,7 +51,7 @@ fn seen_by(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
 }
 
 /// Deletes a version, or makes its reference match the points that see it.
-fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(), MetadataError> {
+fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<()> {
     let Some(value) = tx.inner.get(key)? else { return Ok(()) };
     let mut version = Version::decode(key, &value)?;
     match (version.content(VersionKey::decode(key)?.row), version.has_reference) {
@@ -76,11 +76,7 @@ fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(
 impl RestorePoints {
     /// Brings the versions in line with the points, if one was removed, held or released since the
     /// last sweep. It reads every version, and stops early once `is_cancelled`.
-    pub fn sweep_versions(
-        &self,
-        now: Timestamp,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<(), MetadataError> {
+    pub fn sweep_versions(&self, now: Timestamp, is_cancelled: &dyn Fn() -> bool) -> Result<()> {
         let _one = self.version_sweep.lock();
         if !self.has_unswept_versions.swap(false, Ordering::AcqRel) {
             return Ok(());
@@ -93,11 +89,7 @@ impl RestorePoints {
     }
 
     /// Returns whether the sweep reached the end.
-    fn sweep_pages(
-        &self,
-        now: Timestamp,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<bool, MetadataError> {
+    fn sweep_pages(&self, now: Timestamp, is_cancelled: &dyn Fn() -> bool) -> Result<bool> {
         let points = self.db.restore_points();
         let end = keys::end_of(VERSIONS);
         let mut start = VERSIONS.to_vec();
@@ -161,8 +153,8 @@ impl RestorePoints {
     pub fn each_former_entry(
         &self,
         directory: Option<Ino>,
-        visit: &mut dyn FnMut(&RestorePoint, Ino, Name) -> Result<(), MetadataError>,
-    ) -> Result<(), MetadataError> {
+        visit: &mut dyn FnMut(&RestorePoint, Ino, Name) -> Result<()>,
+    ) -> Result<()> {
         let rows = self.db.engine.snapshot()?;
         let points = self.db.restore_points();
         let table = directory.map_or(vec![keys::DENTRY], |ino| keys::under(keys::DENTRY, ino, b""));

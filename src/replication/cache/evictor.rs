@@ -24,7 +24,7 @@ use super::kept::KeptPaths;
 use crate::backends::Presence;
 use crate::content::{inline_block, parse_node};
 use crate::metadata::{ContentRecord, Namespace};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::fetch::contents::fetch_each;
 use crate::replication::gc::Mark;
 use crate::replication::machine::{Content, Dirty};
@@ -186,7 +186,7 @@ impl Evictor {
     ///
     /// # Errors
     /// Fails if the metadata or the store cannot be read.
-    pub fn look(&self) -> Result<CacheState, ReplicationError> {
+    pub fn look(&self) -> Result<CacheState> {
         let found = self.survey(None)?.state;
         let mut state = self.state.lock();
         *state = CacheState { stuck: state.stuck, ..found };
@@ -199,7 +199,7 @@ impl Evictor {
     /// # Errors
     /// Fails on an unreadable node, or on a metadata or store error. Some evictable data may
     /// already have been removed.
-    pub fn pass(&self) -> Result<Option<Evicted>, ReplicationError> {
+    pub fn pass(&self) -> Result<Option<Evicted>> {
         let (suspended, wanted) = (self.suspended.lock(), self.store.excess()?);
         if *suspended {
             return Ok(None);
@@ -215,7 +215,7 @@ impl Evictor {
 
     /// Evicts as much of these contents as is safe, and requests verification for the rest. Returns
     /// the bytes evicted.
-    pub(crate) fn evict(&self, roots: &HashSet<Cid>) -> Result<u64, ReplicationError> {
+    pub(crate) fn evict(&self, roots: &HashSet<Cid>) -> Result<u64> {
         let suspended = self.suspended.lock();
         let mut bytes = 0;
         loop {
@@ -232,10 +232,7 @@ impl Evictor {
     }
 
     /// Returns the contents whose replica a backend confirms now.
-    pub(crate) fn on_backends(
-        &self,
-        roots: &HashSet<Cid>,
-    ) -> Result<HashSet<Cid>, ReplicationError> {
+    pub(crate) fn on_backends(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>> {
         let holders = |_: &Cid, record: &ContentRecord| {
             let backends = record.good_copies().map(|copy| copy.backend.clone());
             backends.filter(|id| !id.is_local()).collect()
@@ -247,7 +244,7 @@ impl Evictor {
 
     /// Drops the blocks of contents that have a complete copy outside the volume, if a backend
     /// confirms that it has them too. Contents without a replica keep the blocks that they share.
-    pub(crate) fn discard(&self, roots: &HashSet<Cid>) -> Result<(), ReplicationError> {
+    pub(crate) fn discard(&self, roots: &HashSet<Cid>) -> Result<()> {
         let shared = &self.shared;
         if roots.is_empty() || !shared.registry.is_local_cache() {
             return Ok(());
@@ -284,7 +281,7 @@ impl Evictor {
         &self,
         collection: Collection<'_>,
         is_kept: &dyn Fn(&Cid) -> bool,
-    ) -> Result<CollectReport, ReplicationError> {
+    ) -> Result<CollectReport> {
         let live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
         let mut persist = || {
             let persisted = self.shared.namespace.engine().persist();
@@ -297,11 +294,11 @@ impl Evictor {
     }
 
     /// Returns whether any leaf of a content is cached. Eviction leaves its inner nodes.
-    pub(crate) fn has_data(&self, root: &Cid) -> Result<bool, ReplicationError> {
+    pub(crate) fn has_data(&self, root: &Cid) -> Result<bool> {
         Ok(!self.held(root)?.leaves.is_empty())
     }
 
-    pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool, ReplicationError> {
+    pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool> {
         Ok(self.held(root)?.missing == 0)
     }
 
@@ -309,7 +306,7 @@ impl Evictor {
     ///
     /// # Errors
     /// Fails with `NoSpace` if nothing more can be evicted.
-    pub(crate) fn warm(&self, roots: &[Cid], cancel: &Cancel) -> Result<(), ReplicationError> {
+    pub(crate) fn warm(&self, roots: &[Cid], cancel: &Cancel) -> Result<()> {
         let mut left = roots.to_vec();
         let mut least_missing = usize::MAX;
         let mut attempts = 0;
@@ -342,7 +339,7 @@ impl Evictor {
         &self,
         only: Option<&HashSet<Cid>>,
         wanted: u64,
-    ) -> Result<Option<(Evicted, CacheState)>, ReplicationError> {
+    ) -> Result<Option<(Evicted, CacheState)>> {
         self.store.sync_kept()?;
         // The collection's guard protects everything written from here on.
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
@@ -389,7 +386,7 @@ impl Evictor {
     }
 
     /// Classifies the pins that have local blocks.
-    fn survey(&self, only: Option<&HashSet<Cid>>) -> Result<Survey, ReplicationError> {
+    fn survey(&self, only: Option<&HashSet<Cid>>) -> Result<Survey> {
         let machine = &self.shared.machine;
         let places = machine.places();
         let moment = machine.moment(&places);
@@ -444,7 +441,7 @@ impl Evictor {
     }
 
     /// Selects about `wanted` bytes, starting with the oldest pin.
-    fn choose(&self, clean: &[Cid], wanted: u64) -> Result<Selection, ReplicationError> {
+    fn choose(&self, clean: &[Cid], wanted: u64) -> Result<Selection> {
         let mut chosen = Selection::default();
         let whole = *self.whole.lock();
         for root in clean {
@@ -475,7 +472,7 @@ impl Evictor {
     }
 
     /// Returns the local blocks of a pin that are reachable through local nodes.
-    fn held(&self, root: &Cid) -> Result<LocalBlocks, ReplicationError> {
+    fn held(&self, root: &Cid) -> Result<LocalBlocks> {
         let mut held = LocalBlocks::default();
         let (mut stack, mut seen) = (vec![*root], HashSet::new());
         while let Some(id) = stack.pop() {
@@ -501,7 +498,7 @@ impl Evictor {
     }
 
     /// Marks every block reachable from the pins that stay.
-    fn mark(&self, stays: impl Fn(&Cid, &ContentRecord) -> bool) -> Result<Mark, ReplicationError> {
+    fn mark(&self, stays: impl Fn(&Cid, &ContentRecord) -> bool) -> Result<Mark> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
         let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes >> 18));
@@ -528,12 +525,7 @@ impl Evictor {
     }
 
     /// Marks a pin's blocks. If `partial`, subtrees whose node is not stored locally are skipped.
-    fn mark_content(
-        &self,
-        mark: &mut Mark,
-        root: &Cid,
-        partial: bool,
-    ) -> Result<(), ReplicationError> {
+    fn mark_content(&self, mark: &mut Mark, root: &Cid, partial: bool) -> Result<()> {
         mark.content(root, partial, &mut |id| {
             if partial && let Ok(here) = self.store.get(id) {
                 return Ok(here);
@@ -544,7 +536,7 @@ impl Evictor {
 
     /// Returns the roots that are safe to evict. Confirms their replicas with the backends, then
     /// rechecks their records in one transaction.
-    fn decide(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>, ReplicationError> {
+    fn decide(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>> {
         let shared = &self.shared;
         let places = shared.machine.places();
         let moment = shared.machine.moment(&places);
@@ -560,7 +552,7 @@ impl Evictor {
         &self,
         roots: &HashSet<Cid>,
         holders: impl Fn(&Cid, &ContentRecord) -> Vec<BackendId>,
-    ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
+    ) -> Result<HashMap<Cid, Vec<BackendId>>> {
         let shared = &self.shared;
         let mut witnesses: HashMap<BackendId, Vec<Cid>> = HashMap::new();
         let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
@@ -597,7 +589,7 @@ impl Evictor {
     }
 
     /// Requests verification of the oldest pins, so that a later pass can evict them.
-    fn ask_for_proofs(&self, unproven: &[Cid], wanted: u64) -> Result<(), ReplicationError> {
+    fn ask_for_proofs(&self, unproven: &[Cid], wanted: u64) -> Result<()> {
         let shared = &self.shared;
         let mut bytes = 0;
         for root in unproven {

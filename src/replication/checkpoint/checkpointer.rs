@@ -33,7 +33,7 @@ use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{JournalCover, Namespace, Note};
 use crate::replication::alerts::events::Events;
 use crate::replication::backend::registry::Registry;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{BackendNote, Conflict, Conflicts, Head, LocalHistory, Version};
 use crate::replication::journal::streams::Streams;
 use crate::replication::machine::BackendAccess;
@@ -177,7 +177,7 @@ impl Checkpointer {
         clock: Arc<dyn Clock>,
         shutdown: Shutdown,
         options: CheckpointerOptions,
-    ) -> Result<Arc<Self>, ReplicationError> {
+    ) -> Result<Arc<Self>> {
         let session = Session {
             ownership: Arc::new(Ownership::anonymous(options.volume)),
             previous: namespace.notes.read(&Note::LastSession)?,
@@ -206,7 +206,7 @@ impl Checkpointer {
         (clock, shutdown): (Arc<dyn Clock>, Shutdown),
         options: CheckpointerOptions,
         session: Session,
-    ) -> Result<Arc<Self>, ReplicationError> {
+    ) -> Result<Arc<Self>> {
         let history = LocalHistory::load(&namespace, &options.dir, options.writer)?;
         let conflicts = Conflicts::open(&Conflicts::folder(&options.dir), &history)?;
         let local_syncs = AtomicU64::new(history.has_marked_changes(&namespace, None)?.into());
@@ -338,7 +338,7 @@ impl Checkpointer {
     }
 
     /// Writes a new base to replace a damaged local file of `seen`, unless a newer base exists.
-    fn replace_damaged(&self, path: PathBuf, seen: &Manifest) -> Result<(), ReplicationError> {
+    fn replace_damaged(&self, path: PathBuf, seen: &Manifest) -> Result<()> {
         tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
         let done = {
             let mut state = self.state.lock();
@@ -349,7 +349,7 @@ impl Checkpointer {
     }
 
     /// Makes sure that the newest manifest has a sequence above `sequence`.
-    fn rewrite_above(&self, sequence: u64) -> Result<(), ReplicationError> {
+    fn rewrite_above(&self, sequence: u64) -> Result<()> {
         let mut state = self.state.lock();
         state.floor = state.floor.max(sequence);
         let done = state.manifest.as_ref().is_some_and(|newest| newest.sequence > sequence);
@@ -386,7 +386,7 @@ impl Checkpointer {
     }
 
     /// Resolves a conflict in favour of the local tree, by making the other head an ancestor.
-    pub(crate) fn discard(&self, conflict: &Conflict) -> Result<(), ReplicationError> {
+    pub(crate) fn discard(&self, conflict: &Conflict) -> Result<()> {
         let history = {
             let mut state = self.state.lock();
             state.history.merge(&conflict.head.manifest.versions);
@@ -398,7 +398,7 @@ impl Checkpointer {
     }
 
     /// Writes a checkpoint whose files count as unchanged since `version`.
-    pub(crate) fn checkpoint_as(&self, version: Version) -> Result<(), ReplicationError> {
+    pub(crate) fn checkpoint_as(&self, version: Version) -> Result<()> {
         self.write_local()?;
         self.namespace.notes.write(&Note::LastChange, &Some(&version))?;
         // While the tree had these changes, a later head of the same history looked diverged.
@@ -422,7 +422,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
-    pub fn checkpoint(&self, base: bool) -> Result<CheckpointStatus, ReplicationError> {
+    pub fn checkpoint(&self, base: bool) -> Result<CheckpointStatus> {
         self.checkpoint_within(base, self.options.level_deadline)
     }
 
@@ -430,11 +430,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
-    pub fn checkpoint_within(
-        &self,
-        base: bool,
-        most: Duration,
-    ) -> Result<CheckpointStatus, ReplicationError> {
+    pub fn checkpoint_within(&self, base: bool, most: Duration) -> Result<CheckpointStatus> {
         self.namespace.engine().persist()?;
         let sequence = self.write_shared(base)?;
         self.note_awaited(sequence);
@@ -460,7 +456,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written.
-    pub fn write_local(&self) -> Result<u64, ReplicationError> {
+    pub fn write_local(&self) -> Result<u64> {
         self.namespace.engine().persist()?;
         self.write_shared(false)
     }
@@ -471,10 +467,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// Returns `Metadata` if the change marks cannot be read.
-    pub fn wait_for_regular(
-        &self,
-        deadline: Duration,
-    ) -> Result<Option<CheckpointStatus>, ReplicationError> {
+    pub fn wait_for_regular(&self, deadline: Duration) -> Result<Option<CheckpointStatus>> {
         let start = Instant::now();
         let mut state = self.state.lock();
         let mine = state.begun + 1;
@@ -509,11 +502,7 @@ impl Checkpointer {
     }
 
     /// Fails unless this session owns the backend. Fences this session if another one owns it.
-    pub(crate) fn verify_claim(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-    ) -> Result<(), ReplicationError> {
+    pub(crate) fn verify_claim(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         let verified = self.session.ownership.verify(id, source);
         if let Err(ReplicationError::Fenced { .. }) = &verified {
             self.fence(self.session.ownership.describe_loss(id, source));
@@ -560,7 +549,7 @@ impl Checkpointer {
 
     /// Writes a checkpoint, or joins a write that begins after this call. Returns a sequence that
     /// covers every change made before the call.
-    fn write_shared(&self, base: bool) -> Result<u64, ReplicationError> {
+    fn write_shared(&self, base: bool) -> Result<u64> {
         let mut state = self.state.lock();
         let mine = state.begun + 1;
         loop {

@@ -17,7 +17,7 @@ use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::metadata::checkpoint::{Manifest, load_events};
 use crate::metadata::{EventFile, EventLog, Namespace, check_event_file, check_events_of};
 use crate::replication::backend::registry::Registry;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::runtime::{Bridge, Shutdown};
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
@@ -99,22 +99,14 @@ impl EventFiles {
         }
     }
 
-    fn call<T>(
-        &self,
-        future: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, ReplicationError> {
+    fn call<T>(&self, future: impl Future<Output = Result<T, BackendError>>) -> Result<T> {
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }
     }
 
-    fn upload_to(
-        &self,
-        backend: &Arc<dyn Backend>,
-        dir: &Path,
-        files: &[EventFile],
-    ) -> Result<(), ReplicationError> {
+    fn upload_to(&self, backend: &Arc<dyn Backend>, dir: &Path, files: &[EventFile]) -> Result<()> {
         let names = self.call(backend.names(&prefix(&self.volume)))?;
         let intact = names.iter().filter(|(_, root)| *root != cid::of_nothing());
         let there: BTreeSet<&str> = intact.map(|(name, _)| name.as_str()).collect();
@@ -157,7 +149,7 @@ pub fn recover_events(
     (checkpoints, dir): (&Path, &Path),
     namespace: &Namespace,
     bridge: &Bridge,
-) -> Result<(), ReplicationError> {
+) -> Result<()> {
     fs::create_dir_all(dir)?;
     let source = Source { backend, bridge };
     let mut sealed = 0;
@@ -184,7 +176,7 @@ pub(crate) fn load_checkpoint_events(
     checkpoints: &Path,
     sealed: u64,
     namespace: &Namespace,
-) -> Result<(), ReplicationError> {
+) -> Result<()> {
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
@@ -203,7 +195,7 @@ pub fn repair_event_file(
     bridge: &Bridge,
     volume: &VolumeId,
     (dir, file): (&Path, &EventFile),
-) -> Result<BackendId, ReplicationError> {
+) -> Result<BackendId> {
     let mut last = None;
     for id in registry.specs().into_iter().map(|spec| spec.id) {
         let Some(backend) = registry.get(&id) else { continue };
@@ -226,11 +218,7 @@ fn missing(file: &EventFile) -> ReplicationError {
     BackendError::new(ErrorKind::NotFound, text).into()
 }
 
-fn download(
-    source: &Source<'_>,
-    root: &Cid,
-    (dir, file): (&Path, &EventFile),
-) -> Result<(), ReplicationError> {
+fn download(source: &Source<'_>, root: &Cid, (dir, file): (&Path, &EventFile)) -> Result<()> {
     let path = dir.join(file.name());
     let temporary = path.with_extension("parquet.tmp");
     source.whole_file(root, &temporary)?;

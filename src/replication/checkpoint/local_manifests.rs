@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::content::{Profile, import_file};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::{BaseEntry, FileEntry, Manifest, WrittenFile};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
 
@@ -18,7 +18,7 @@ const KEPT_FILES: usize = 256;
 /// If that manifest is damaged or lacks a file, the result keeps its sequence but lists no files.
 /// This forces the next write to be a base, so no row recorded only in the damaged checkpoint is
 /// lost.
-pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
+pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
     let mut names: Vec<PathBuf> = fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<Result<_, _>>()?;
@@ -66,7 +66,7 @@ fn number_of(path: &Path) -> Option<u64> {
 }
 
 /// Returns the sequence of the newest manifest, intact or not, or 0 if there is none.
-pub(crate) fn newest_number(dir: &Path) -> Result<u64, ReplicationError> {
+pub(crate) fn newest_number(dir: &Path) -> Result<u64> {
     let mut newest = 0;
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -78,7 +78,7 @@ pub(crate) fn newest_number(dir: &Path) -> Result<u64, ReplicationError> {
 }
 
 /// Returns the highest sequence in any file name in `dir`. Sequences are never reused.
-pub(crate) fn highest_local(dir: &Path) -> Result<u64, ReplicationError> {
+pub(crate) fn highest_local(dir: &Path) -> Result<u64> {
     let mut highest = 0;
     for entry in fs::read_dir(dir)? {
         highest = highest.max(number_of(&entry?.path()).unwrap_or(0));
@@ -123,7 +123,7 @@ pub(super) fn remove_merged(dir: &Path, newest: &Manifest) {
 }
 
 /// Builds the manifest entry for a written file, computing its CID.
-pub(crate) fn entry(file: &WrittenFile, sequence: u64) -> Result<FileEntry, ReplicationError> {
+pub(crate) fn entry(file: &WrittenFile, sequence: u64) -> Result<FileEntry> {
     let link =
         import_file(&Profile::UNIXFS_V1_2025, &mut File::open(&file.path)?, &mut |_, _| Ok(()))
             .map_err(|e| ReplicationError::Io(std::io::Error::other(e)))?;

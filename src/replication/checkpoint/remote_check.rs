@@ -14,7 +14,7 @@ use crate::backends::{ErrorKind, Presence};
 use crate::content::parse_node;
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::backend::registry::Registry;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{apart, plus};
 use crate::runtime::Bridge;
 use crate::types::{BackendId, Cid, Timestamp, cid};
@@ -104,11 +104,7 @@ impl RemoteChecks {
 
 /// Returns whether a backend has a checkpoint's name and the roots of all its files. Children are
 /// always uploaded before their root.
-fn has(
-    source: &Source<'_>,
-    manifest: &Manifest,
-    manifest_cid: &Cid,
-) -> Result<bool, ReplicationError> {
+fn has(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) -> Result<bool> {
     if !has_files(source, manifest, manifest_cid)? {
         return Ok(false);
     }
@@ -123,12 +119,12 @@ pub(crate) fn has_files(
     source: &Source<'_>,
     manifest: &Manifest,
     manifest_cid: &Cid,
-) -> Result<bool, ReplicationError> {
+) -> Result<bool> {
     let there = source.call(source.backend.presence(&roots(manifest, manifest_cid)?))?;
     Ok(there.iter().all(|presence| matches!(presence, Presence::Present(_))))
 }
 
-fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>, ReplicationError> {
+fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>> {
     let mut roots = vec![*manifest_cid];
     for file in manifest.files() {
         roots.push(file.cid.parse().map_err(std::io::Error::other)?);
@@ -144,7 +140,7 @@ pub(crate) fn read_back(
     source: &Source<'_>,
     manifest: &Manifest,
     manifest_cid: &Cid,
-) -> Result<u64, ReplicationError> {
+) -> Result<u64> {
     let (mut todo, mut bad) = (roots(manifest, manifest_cid)?, 0);
     while let Some(id) = todo.pop() {
         match source.block(&id) {

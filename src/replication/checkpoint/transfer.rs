@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
 use crate::metadata::MetadataError;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::runtime::Bridge;
 use crate::types::{Block, Cid, cid};
 
@@ -21,11 +21,7 @@ const PUT_DEADLINE: Duration = Duration::from_mins(10);
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Uploads a file and returns its root CID. Leaves are durable before their parents are uploaded.
-pub(crate) fn upload(
-    bridge: &Bridge,
-    backend: &Arc<dyn Backend>,
-    path: &Path,
-) -> Result<Cid, ReplicationError> {
+pub(crate) fn upload(bridge: &Bridge, backend: &Arc<dyn Backend>, path: &Path) -> Result<Cid> {
     upload_with(bridge, path, async |batch| backend.put_many(batch).await)
 }
 
@@ -34,7 +30,7 @@ pub(crate) fn upload_missing(
     bridge: &Bridge,
     backend: &Arc<dyn Backend>,
     path: &Path,
-) -> Result<Cid, ReplicationError> {
+) -> Result<Cid> {
     if path.metadata()?.len() <= u64::from(Profile::UNIXFS_V1_2025.chunk_size) {
         return upload(bridge, backend, path);
     }
@@ -55,7 +51,7 @@ fn upload_with(
     bridge: &Bridge,
     path: &Path,
     put: impl AsyncFn(&[Block]) -> Result<(), BackendError>,
-) -> Result<Cid, ReplicationError> {
+) -> Result<Cid> {
     let mut batch: Vec<Block> = Vec::new();
     let mut failure = None;
     let mut send = |batch: &mut Vec<Block>| {
@@ -122,10 +118,7 @@ pub(crate) struct Source<'s> {
 }
 
 impl Source<'_> {
-    pub fn call<T>(
-        &self,
-        future: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, ReplicationError> {
+    pub fn call<T>(&self, future: impl Future<Output = Result<T, BackendError>>) -> Result<T> {
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
@@ -137,7 +130,7 @@ impl Source<'_> {
         &self,
         first: &str,
         second: &str,
-    ) -> Result<(Vec<(String, Cid)>, Vec<(String, Cid)>), ReplicationError> {
+    ) -> Result<(Vec<(String, Cid)>, Vec<(String, Cid)>)> {
         let (first, second) = (self.backend.names(first), self.backend.names(second));
         self.call(futures_util::future::try_join(first, second))
     }
@@ -145,7 +138,7 @@ impl Source<'_> {
     /// Reads a block and verifies it against its CID. A mismatch is retried because it may be a
     /// network fault, and `Corrupt` is costly: recovery falls back to an older checkpoint, and
     /// verification deletes the block.
-    pub fn block(&self, id: &Cid) -> Result<bytes::Bytes, ReplicationError> {
+    pub fn block(&self, id: &Cid) -> Result<bytes::Bytes> {
         for _ in 1..READ_ATTEMPTS {
             match self.read(id) {
                 Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {}
@@ -155,7 +148,7 @@ impl Source<'_> {
         self.read(id)
     }
 
-    fn read(&self, id: &Cid) -> Result<bytes::Bytes, ReplicationError> {
+    fn read(&self, id: &Cid) -> Result<bytes::Bytes> {
         let data = self.call(self.backend.get(id, None))?;
         if cid::verify(id, &data) == cid::Verdict::Match {
             Ok(data)
@@ -169,7 +162,7 @@ impl Source<'_> {
     }
 
     /// Downloads a file of known size to the path `to`.
-    pub fn file(&self, root: Cid, size: u64, to: &Path) -> Result<(), ReplicationError> {
+    pub fn file(&self, root: Cid, size: u64, to: &Path) -> Result<()> {
         let link = Link { cid: root, size, tsize: 0 };
         let failure = std::cell::Cell::new(None);
         let block = |id: &Cid| {
@@ -191,7 +184,7 @@ impl Source<'_> {
     }
 
     /// Like [`Source::file`], but takes the size from the root block.
-    pub fn whole_file(&self, root: &Cid, to: &Path) -> Result<(), ReplicationError> {
+    pub fn whole_file(&self, root: &Cid, to: &Path) -> Result<()> {
         let data = self.block(root)?;
         let size = if root.codec() == cid::RAW {
             data.len() as u64
@@ -207,10 +200,7 @@ impl Source<'_> {
 
 /// Lists again, a few times, while the result lacks what is `expected`. A listing can omit an
 /// entry that is being replaced, and concluding that the backend lost it is expensive.
-pub(crate) fn relist<T>(
-    list: impl Fn() -> Result<T, ReplicationError>,
-    expected: impl Fn(&T) -> bool,
-) -> Result<T, ReplicationError> {
+pub(crate) fn relist<T>(list: impl Fn() -> Result<T>, expected: impl Fn(&T) -> bool) -> Result<T> {
     const ATTEMPTS: usize = 4;
     for _ in 1..ATTEMPTS {
         let listed = list()?;

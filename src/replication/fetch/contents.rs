@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use super::neighbours::fetch_neighbours;
 use super::prefetch::DagPrefetcher;
 use crate::content::{ContentError, parse_node, walk_post_order};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, Worker};
 use crate::types::Cid;
@@ -21,11 +21,7 @@ const MIN_FILES_FOR_PACKS: u64 = 16;
 
 /// Downloads files concurrently. Returns the block count of each, in the order of `roots`.
 /// After `cancel`, they end with `ShuttingDown`.
-pub(crate) fn fetch_each(
-    shared: &Arc<Shared>,
-    roots: &[Cid],
-    cancel: &Cancel,
-) -> Vec<Result<u64, ReplicationError>> {
+pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -> Vec<Result<u64>> {
     let batch = Arc::new(Batch {
         roots: roots.to_vec(),
         next: AtomicUsize::new(0),
@@ -61,7 +57,7 @@ struct Batch {
 
 impl Batch {
     /// Downloads roots until none is left. Returns each result with the index of its root.
-    fn fetch_remaining(&self, shared: &Shared) -> Vec<(usize, Result<u64, ReplicationError>)> {
+    fn fetch_remaining(&self, shared: &Shared) -> Vec<(usize, Result<u64>)> {
         let files = shared.namespace.stats().queued.max(self.roots.len() as u64);
         let by_pack = files >= MIN_FILES_FOR_PACKS && !shared.registry.is_local_cache();
         let mut results = Vec::new();
@@ -81,7 +77,7 @@ impl Batch {
 
 /// Downloads every block of a file and makes it durable in the local store. Returns the number of
 /// blocks.
-fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64, ReplicationError> {
+fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
     let is_stopped = || shared.is_stopped() || cancel.is_cancelled();
     let (mut count, mut failure) = (0, None);
     let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.whereabouts(root)?);

@@ -30,7 +30,7 @@ use crate::replication::backend::calls::BackendCalls;
 use crate::replication::backend::registry::{ReadSource, Registry};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::dag_walk::VisitedBlocks;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Strategy;
 use crate::replication::policy::book::PolicyBook;
@@ -163,12 +163,12 @@ impl Fetcher {
     }
 
     /// Returns the verified block, and repairs a corrupt or missing local copy.
-    pub fn block(self: &Arc<Self>, id: &Cid) -> Result<Bytes, ReplicationError> {
+    pub fn block(self: &Arc<Self>, id: &Cid) -> Result<Bytes> {
         self.wanted(&Wanted::new(*id))
     }
 
     /// Like [`Fetcher::block`], with known replica locations.
-    pub fn wanted(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
+    pub fn wanted(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         match self.here(&wanted.cid)? {
             Some(data) => Ok(data),
             None => self.calls.bridge.block_on(Arc::clone(self).bring(wanted.clone())),
@@ -176,7 +176,7 @@ impl Fetcher {
     }
 
     /// Like [`Fetcher::wanted`], but waits for the line like a prefetch.
-    fn in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
+    fn in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         match self.here(&wanted.cid)? {
             Some(data) => Ok(data),
             // Only a demand fetch waits for a file that the leader is still uploading.
@@ -189,7 +189,7 @@ impl Fetcher {
 
     /// Like [`Fetcher::in_background`], for a local replica. Fails unless the block is stored, and downloads
     /// nothing onto a full disk.
-    pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
+    pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         if self.store.budget().is_some() || self.is_here(&wanted.cid)? {
             return self.in_background(wanted);
         }
@@ -203,7 +203,7 @@ impl Fetcher {
     }
 
     /// Returns the block if it is inline or intact in the local store.
-    pub fn here(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
+    pub fn here(&self, id: &Cid) -> Result<Option<Bytes>> {
         match inline_block(id) {
             Some(inline) => Ok(Some(inline)),
             None => self.local(id),
@@ -211,7 +211,7 @@ impl Fetcher {
     }
 
     /// Returns whether a block is inline or in the local store, without reading it.
-    pub fn is_here(&self, id: &Cid) -> Result<bool, ReplicationError> {
+    pub fn is_here(&self, id: &Cid) -> Result<bool> {
         Ok(inline_block(id).is_some() || self.store.contains(id)?)
     }
 
@@ -222,12 +222,12 @@ impl Fetcher {
 
     /// Downloads a block from the backends. The download continues if the future is dropped, and
     /// always ends because backend calls have timeouts.
-    pub async fn bring(self: Arc<Self>, wanted: Wanted) -> Result<Bytes, ReplicationError> {
+    pub async fn bring(self: Arc<Self>, wanted: Wanted) -> Result<Bytes> {
         self.download(wanted, true).await
     }
 
     /// Like [`Fetcher::bring`], but also ends when [`Fetcher::downloaded`] has the block.
-    pub async fn await_readable(self: Arc<Self>, wanted: Wanted) -> Result<(), ReplicationError> {
+    pub async fn await_readable(self: Arc<Self>, wanted: Wanted) -> Result<()> {
         let id = wanted.cid;
         let Flight { landed, mut early, .. } = self.run_flight(wanted, Vec::new(), true);
         let is_early = async { early.wait_for(Option::is_some).await.is_ok() };
@@ -255,11 +255,7 @@ impl Fetcher {
         !futures_util::future::join_all(checks).await.contains(&false)
     }
 
-    async fn download(
-        self: &Arc<Self>,
-        wanted: Wanted,
-        urgent: bool,
-    ) -> Result<Bytes, ReplicationError> {
+    async fn download(self: &Arc<Self>, wanted: Wanted, urgent: bool) -> Result<Bytes> {
         let id = wanted.cid;
         let landed = self.run_flight(wanted, Vec::new(), urgent).landed;
         self.await_landing(id, landed).await
@@ -269,7 +265,7 @@ impl Fetcher {
         &self,
         id: Cid,
         mut landed: watch::Receiver<Option<FetchResult>>,
-    ) -> Result<Bytes, ReplicationError> {
+    ) -> Result<Bytes> {
         let answer = tokio::select! {
             biased;
             landed = landed.wait_for(Option::is_some) => landed.ok().and_then(|a| a.clone()),
@@ -344,13 +340,13 @@ impl Fetcher {
     }
 
     /// Returns the local copy if it is intact.
-    fn local(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
+    fn local(&self, id: &Cid) -> Result<Option<Bytes>> {
         checked(self.store.get(id))
     }
 
     /// Rereads and hashes every block of the local replica, and downloads those that are corrupt or
     /// missing. Returns whether a local replica exists, and the number of bytes read.
-    pub fn verify_local(self: &Arc<Self>, root: &Cid) -> Result<(bool, u64), ReplicationError> {
+    pub fn verify_local(self: &Arc<Self>, root: &Cid) -> Result<(bool, u64)> {
         if inline_block(root).is_none() && !self.store.contains(root)? {
             return Ok((false, 0));
         }
@@ -394,7 +390,7 @@ impl Fetcher {
     }
 
     /// Downloads a block whose local copy is missing or corrupt.
-    fn replace(self: &Arc<Self>, id: &Cid) -> Result<Bytes, ReplicationError> {
+    fn replace(self: &Arc<Self>, id: &Cid) -> Result<Bytes> {
         if self.is_here(id)? {
             self.calls.bridge.block_on(Arc::clone(self).bring(Wanted::new(*id)))
         } else {
@@ -536,7 +532,7 @@ enum RepairOutcome {
 }
 
 /// Treats a corrupt or unreadable local block as absent.
-fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>, ReplicationError> {
+fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>> {
     match read {
         Ok(found) => Ok(found),
         Err(
@@ -562,7 +558,7 @@ async fn replace(
     (id, backend): (&BackendId, &Arc<dyn Backend>),
     fence: Option<Arc<Ownership>>,
     block: &Block,
-) -> Result<RepairOutcome, ReplicationError> {
+) -> Result<RepairOutcome> {
     let again = backend.get(&block.cid, None).await;
     match again {
         Ok(data) if data == block.data => return Ok(RepairOutcome::WasGood),

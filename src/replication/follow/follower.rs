@@ -21,7 +21,7 @@ use crate::metadata::checkpoint::{
 };
 use crate::metadata::{MetadataError, Namespace, Note};
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{Head, Version};
 use crate::replication::journal::record::{Header, Record};
 use crate::replication::recovery::survey::ranked;
@@ -44,10 +44,7 @@ pub(crate) trait TreeReader {
 
     /// Runs `commit` while no read starts, and then reads the files that it returns from their
     /// patches.
-    fn publish(
-        &self,
-        commit: &mut dyn FnMut() -> Result<PatchedFiles, ReplicationError>,
-    ) -> Result<(), ReplicationError>;
+    fn publish(&self, commit: &mut dyn FnMut() -> Result<PatchedFiles>) -> Result<()>;
 }
 
 /// The backends to poll.
@@ -146,11 +143,7 @@ impl Follower {
     }
 
     /// Opens the follower of a tree for which [`Follower::begin`] was called.
-    pub fn open(
-        namespace: Arc<Namespace>,
-        volume: VolumeId,
-        checkpoints: &Path,
-    ) -> Result<Self, ReplicationError> {
+    pub fn open(namespace: Arc<Namespace>, volume: VolumeId, checkpoints: &Path) -> Result<Self> {
         std::fs::create_dir_all(checkpoints)?;
         mirror::remove_manifests(checkpoints)?;
         namespace.loader.reset_checkpoint(0)?;
@@ -201,7 +194,7 @@ impl Follower {
     }
 
     /// Durably stores a record that the leader has sent.
-    pub fn receive(&self, encoded: &Bytes) -> Result<(), ReplicationError> {
+    pub fn receive(&self, encoded: &Bytes) -> Result<()> {
         let refuse = |text: &str| std::io::Error::other(text.to_owned());
         let record = Record::decode(encoded)?.ok_or_else(|| refuse("the record is damaged"))?;
         let mut received = self.received.lock();
@@ -214,7 +207,7 @@ impl Follower {
 
     /// Reads the backends and applies what is new. Returns whether the tree then has everything that
     /// was acknowledged on the backends that responded, as of the call.
-    pub fn update(&self, poll: &Poll<'_>) -> Result<bool, ReplicationError> {
+    pub fn update(&self, poll: &Poll<'_>) -> Result<bool> {
         let called = Instant::now();
         let mut tail = self.tail.lock();
         let progress = self.progress();
@@ -236,11 +229,7 @@ impl Follower {
     }
 
     /// Returns what keeps the tree from being current, if anything.
-    fn update_locked(
-        &self,
-        tail: &mut Tail,
-        poll: &Poll<'_>,
-    ) -> Result<Option<&'static str>, ReplicationError> {
+    fn update_locked(&self, tail: &mut Tail, poll: &Poll<'_>) -> Result<Option<&'static str>> {
         if tail.is_finished {
             return Ok(Some("this node is becoming the writer"));
         }
@@ -299,11 +288,7 @@ impl Follower {
     }
 
     /// Polls the backends, and returns those that responded.
-    fn read_backends<'p>(
-        &self,
-        tail: &mut Tail,
-        poll: &Poll<'p>,
-    ) -> Result<Vec<Source<'p>>, ReplicationError> {
+    fn read_backends<'p>(&self, tail: &mut Tail, poll: &Poll<'p>) -> Result<Vec<Source<'p>>> {
         for (id, _) in poll.backends {
             tail.cursors.entry(id.clone()).or_default();
         }
@@ -331,11 +316,7 @@ impl Follower {
     }
 
     /// Returns the rows of the records that follow `position` without a gap, and the last such record.
-    fn records_after(
-        &self,
-        manifest: &Manifest,
-        mut position: u64,
-    ) -> Result<(Vec<Bytes>, u64), ReplicationError> {
+    fn records_after(&self, manifest: &Manifest, mut position: u64) -> Result<(Vec<Bytes>, u64)> {
         let mut rows = Vec::new();
         for record in self.spool.lock().after(manifest.writer.stream(), position) {
             if record.header.previous != position || record.header.anchor > manifest.sequence {
@@ -355,7 +336,7 @@ impl Follower {
         known: Option<usize>,
         sources: &[Source<'_>],
         rows: &mut RowSet,
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<()> {
         for file in manifest.base.files.iter().filter(|_| known.is_none()) {
             mirror::fetch(&self.checkpoints, file, sources)?;
         }
@@ -371,7 +352,7 @@ impl Follower {
         reader: Option<&dyn TreeReader>,
         update: &TreeUpdate<'_>,
         (newer, record): (Option<&Head>, u64),
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<()> {
         let namespace = &self.namespace;
         // The rows that are dirty now are in the new checkpoint, or the update marks them again.
         let marks = newer.map(|_| namespace.snapshot_rows(true, &mut |_| Ok(()))).transpose()?;

@@ -11,7 +11,7 @@ use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{ContentRecord, Namespace};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::checkpoint::transfer::{Source, upload};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{Head, LocalHistory, Relation, conflict_id, conflict_prefix};
 use crate::replication::recovery::survey::Survey;
 use crate::replication::replicator::Replicator;
@@ -21,7 +21,7 @@ const BATCH_BYTES: usize = 4 << 20;
 const PRESENCE_BATCH: usize = 1000;
 
 /// Returns the pins for which no backend has a recorded replica.
-fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>, ReplicationError> {
+fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
     let mut pins = Vec::new();
     namespace.each_content(&mut |root, record| {
         if record.refs > 0 && !record.is_elsewhere() && !is_self_contained(root) {
@@ -33,7 +33,7 @@ fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>, R
 }
 
 /// Returns the pins whose data is neither on a surveyed backend nor described by the journal.
-fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>, ReplicationError> {
+fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
     let mut journaled = std::collections::HashSet::new();
     for (ino, chain) in namespace.chains.all() {
         let inode =
@@ -57,7 +57,7 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>, Rep
 pub(crate) fn standing(
     (namespace, history): (&Namespace, &LocalHistory),
     survey: &mut Survey,
-) -> Result<Relation, ReplicationError> {
+) -> Result<Relation> {
     let best = survey.heads().into_iter().next().filter(|_| !survey.is_within(history));
     let Some(mut head) = best else { return Ok(Relation::Known) };
     if history.contains(&head.manifest) {
@@ -76,7 +76,7 @@ pub(crate) fn preserve(
     checkpointer: &Checkpointer,
     replicator: &Replicator,
     survey: &Survey,
-) -> Result<String, ReplicationError> {
+) -> Result<String> {
     let unavailable = |text: String| BackendError::new(ErrorKind::Unavailable, text);
     let writable = || survey.backends.iter().filter(|one| !one.backend.capabilities().read_only);
     // A new base is in nobody's history, and names no file of the previous owner's.
@@ -113,11 +113,7 @@ pub(crate) fn preserve(
 }
 
 /// Uploads a content's blocks. Children are durable before their parent is sent.
-fn upload_content(
-    replicator: &Replicator,
-    source: &Source<'_>,
-    root: &Cid,
-) -> Result<(), ReplicationError> {
+fn upload_content(replicator: &Replicator, source: &Source<'_>, root: &Cid) -> Result<()> {
     let wrap = |error: ReplicationError| ContentError::Io(std::io::Error::other(error));
     let send = |batch: &mut Vec<Block>| {
         let blocks = std::mem::take(batch);

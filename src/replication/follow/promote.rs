@@ -10,7 +10,7 @@ use crate::metadata::Note;
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::checkpoint::checkpointer::INHERITED;
 use crate::replication::checkpoint::event_files::recover_events;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{LocalHistory, Version};
 use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
 use crate::replication::recovery::availability::find_unrecorded_copies;
@@ -28,7 +28,7 @@ impl Follower {
     /// latest content reached no backend. `is_complete` says that every backend was surveyed.
     ///
     /// A crash before the last step leaves a follower's tree that the next update replaces.
-    pub fn promote(&self, survey: &Survey, is_complete: bool) -> Result<Unsent, ReplicationError> {
+    pub fn promote(&self, survey: &Survey, is_complete: bool) -> Result<Unsent> {
         let (namespace, mut tail) = (&self.namespace, self.tail.lock());
         let progress = self.progress();
         let head = progress.head.ok_or_else(|| ReplicationError::NoCheckpoint {
@@ -79,7 +79,7 @@ impl Follower {
     }
 
     /// Writes the patches of `history` where the filesystem replays them from.
-    fn save_patches(&self, history: &LocalHistory) -> Result<SavedPatches, ReplicationError> {
+    fn save_patches(&self, history: &LocalHistory) -> Result<SavedPatches> {
         let mut file = fs::File::create(self.checkpoints.join(PATCH_FILE))?;
         for record in self.spool.lock().all().filter(|one| !one.header.patches.is_empty()) {
             let (writer, sequence) = (record.header.stream.to_string(), record.header.sequence);
@@ -92,7 +92,7 @@ impl Follower {
     }
 
     /// Replaces this machine's event log with the volume's, which the new writer continues.
-    fn adopt_events(&self, manifest: &Manifest, survey: &Survey) -> Result<(), ReplicationError> {
+    fn adopt_events(&self, manifest: &Manifest, survey: &Survey) -> Result<()> {
         let Some(first) = survey.backends.first() else { return Ok(()) };
         let (namespace, dir) = (&self.namespace, self.checkpoints.with_file_name("events"));
         namespace.events_sealed(namespace.event_numbers().end)?;

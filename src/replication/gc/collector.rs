@@ -21,7 +21,7 @@ use crate::replication::backend::status::BackendState;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::checkpoint::event_files;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{manifest_names, manifest_prefix, volume_of};
 use crate::replication::machine::Content;
 use crate::replication::ownership::claim_prefix;
@@ -129,11 +129,7 @@ impl BackendCollector {
     /// Returns `NotCollected` with the reason if the pass is refused, `Fenced` if ownership is
     /// lost, or `ShuttingDown`. A backend error, a metadata error or an unreadable node also ends
     /// the pass, and nothing more is deleted.
-    pub fn collect(
-        &self,
-        id: &BackendId,
-        mode: CollectMode,
-    ) -> Result<Collected, ReplicationError> {
+    pub fn collect(&self, id: &BackendId, mode: CollectMode) -> Result<Collected> {
         self.collect_with_progress(id, mode, &|_| ())
     }
 
@@ -144,7 +140,7 @@ impl BackendCollector {
         id: &BackendId,
         mode: CollectMode,
         progress: &dyn Fn(&Collected),
-    ) -> Result<Collected, ReplicationError> {
+    ) -> Result<Collected> {
         let result = self.run_pass(id, mode, progress);
         if matches!(mode, CollectMode::Delete(_)) {
             self.shared.registry.upkeep.note(id, Topic::Collection, &result);
@@ -157,7 +153,7 @@ impl BackendCollector {
         id: &BackendId,
         mode: CollectMode,
         progress: &dyn Fn(&Collected),
-    ) -> Result<Collected, ReplicationError> {
+    ) -> Result<Collected> {
         let shared = &*self.shared;
         let no = |reason: &str| ReplicationError::NotCollected {
             id: id.clone(),
@@ -250,12 +246,12 @@ impl Pass<'_> {
         ReplicationError::NotCollected { id: self.id.clone(), reason: reason.into() }
     }
 
-    pub(super) fn check_running(&self) -> Result<(), ReplicationError> {
+    pub(super) fn check_running(&self) -> Result<()> {
         if self.shared.is_stopped() { Err(ReplicationError::ShuttingDown) } else { Ok(()) }
     }
 
     /// Reclaims the space of deleted blocks on backends that need explicit compaction.
-    fn compact(&self) -> Result<(), ReplicationError> {
+    fn compact(&self) -> Result<()> {
         loop {
             self.check_ownership()?;
             if !self.shared.calls.wait(self.backend.compact())? {
@@ -265,7 +261,7 @@ impl Pass<'_> {
     }
 
     /// Checks the preconditions of a pass.
-    fn refuse(&self, mode: CollectMode) -> Result<(), ReplicationError> {
+    fn refuse(&self, mode: CollectMode) -> Result<()> {
         let can = self.backend.capabilities();
         let others_write = {
             let fleet = self.shared.registry.fleet().read();
@@ -292,7 +288,7 @@ impl Pass<'_> {
     }
 
     /// Fails if another volume uses the backend, because its live blocks are unknown.
-    fn refuse_others(&self) -> Result<(), ReplicationError> {
+    fn refuse_others(&self) -> Result<()> {
         let names = self.source().call(self.backend.names("volumes/"))?;
         let other =
             names.iter().filter_map(|(name, _)| volume_of(name)).find(|id| *id != self.volume);
@@ -308,7 +304,7 @@ impl Pass<'_> {
     }
 
     /// Fails unless this session still owns the backend, and knows every history that uses it.
-    pub(super) fn check_ownership(&self) -> Result<(), ReplicationError> {
+    pub(super) fn check_ownership(&self) -> Result<()> {
         self.check_running()?;
         if self.checkpointer.collection_blocker().is_some() {
             // A backend that has just returned is reconciled within moments.
@@ -321,7 +317,7 @@ impl Pass<'_> {
         self.refuse_others()
     }
 
-    fn wait_for_uploads(&self) -> Result<(), ReplicationError> {
+    fn wait_for_uploads(&self) -> Result<()> {
         let mut deadline = LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE);
         while !self.tracker.is_quiet() {
             self.check_running()?;
@@ -338,7 +334,7 @@ impl Pass<'_> {
     /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
     /// there references no unmarked block. A full backend can take it only after the pass, and until
     /// then its checkpoint may name deleted files whose blocks are gone.
-    fn write_checkpoint(&self) -> Result<(), ReplicationError> {
+    fn write_checkpoint(&self) -> Result<()> {
         let sequence = self.checkpointer.write_local()?;
         let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
         let is_full = || {
@@ -363,7 +359,7 @@ impl Pass<'_> {
     /// Runs the mark phase. Returns the live blocks, the blocks of unreferenced pins that still
     /// record a replica on the backend, and the pins whose replica there is released and may be
     /// deleted.
-    pub(super) fn mark(&self) -> Result<(Mark, Mark, Vec<(Cid, ContentRecord)>), ReplicationError> {
+    pub(super) fn mark(&self) -> Result<(Mark, Mark, Vec<(Cid, ContentRecord)>)> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
         let blocks = stats.blocks_estimate();
@@ -428,7 +424,7 @@ impl Pass<'_> {
 
     /// Marks the content that a recovery from this backend would fall back on, while the file's
     /// newest content is still on its way.
-    fn keep_fallback(&self, mark: &mut Mark, inode: &InodeRecord) -> Result<(), ReplicationError> {
+    fn keep_fallback(&self, mark: &mut Mark, inode: &InodeRecord) -> Result<()> {
         let Some((newest, former)) = inode.content.zip(inode.former) else { return Ok(()) };
         self.check_running()?;
         let namespace = &self.shared.namespace;
@@ -445,13 +441,13 @@ impl Pass<'_> {
         Ok(())
     }
 
-    pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<(), ReplicationError> {
+    pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
         mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
     /// Returns whether a listed block must be kept, in which case its descendants are marked too.
     /// The mark is a Bloom filter; a false positive on a node is detected by an unmarked child.
-    pub(super) fn is_needed(&self, mark: &mut Mark, id: &Cid) -> Result<bool, ReplicationError> {
+    pub(super) fn is_needed(&self, mark: &mut Mark, id: &Cid) -> Result<bool> {
         let is_node = id.codec() == cid::DAG_PB;
         if self.tracker.is_touched(id) {
             if is_node && !mark.is_walked(id) {
@@ -473,7 +469,7 @@ impl Pass<'_> {
     }
 
     /// Marks a block that stays on the backend, and all its descendants.
-    pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<(), ReplicationError> {
+    pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
         let source = self.source();
         mark.content(id, false, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
@@ -488,7 +484,7 @@ impl Pass<'_> {
     }
 
     /// Like [`Pass::keep`], but skips missing and corrupt nodes.
-    fn keep_part(&self, mark: &mut Mark, id: &Cid) -> Result<(), ReplicationError> {
+    fn keep_part(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
         let source = self.source();
         mark.content(id, true, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
@@ -505,7 +501,7 @@ impl Pass<'_> {
 
     /// Marks the blocks of each unreferenced pin whose root is not due for deletion. A listing may
     /// omit the root, and the replica record is removed only together with the root.
-    fn keep_unlisted(&self, mark: &mut Mark, due: &[Condemned]) -> Result<(), ReplicationError> {
+    fn keep_unlisted(&self, mark: &mut Mark, due: &[Condemned]) -> Result<()> {
         let due: HashSet<[u8; 32]> =
             due.iter().map(|block| super::condemned::key(&block.cid)).collect();
         let mut outcome = Ok(());
@@ -522,7 +518,7 @@ impl Pass<'_> {
     }
 
     /// Marks the blocks reachable from the volume's names: claims, checkpoints and event files.
-    fn mark_names(&self, mark: &mut Mark) -> Result<(), ReplicationError> {
+    fn mark_names(&self, mark: &mut Mark) -> Result<()> {
         let source = self.source();
         let lost = |what: &str, error: &dyn std::fmt::Display| {
             self.refusal(format!("cannot resolve the blocks that {what} references: {error}"))
@@ -567,7 +563,7 @@ impl Pass<'_> {
         mark: &mut Mark,
         released: &[(Cid, ContentRecord)],
         report: &mut Collected,
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<()> {
         let roots: Vec<Cid> = released.iter().map(|(root, _)| *root).collect();
         let due = self.collectable(&roots)?;
         for root in &roots {
@@ -589,7 +585,7 @@ impl Pass<'_> {
         known: &HashMap<[u8; 32], i64>,
         grace: Duration,
         report: &mut Collected,
-    ) -> Result<(Vec<Condemned>, Vec<Condemned>), ReplicationError> {
+    ) -> Result<(Vec<Condemned>, Vec<Condemned>)> {
         let now_s = self.shared.clock.now().seconds;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let (mut due, mut keep) = (Vec::new(), Vec::new());
@@ -634,7 +630,7 @@ impl Pass<'_> {
     }
 
     /// Returns the roots whose replica on the backend is released and safe to delete.
-    pub(super) fn collectable(&self, roots: &[Cid]) -> Result<HashSet<Cid>, ReplicationError> {
+    pub(super) fn collectable(&self, roots: &[Cid]) -> Result<HashSet<Cid>> {
         let mut all = HashSet::new();
         for roots in roots.chunks(CONFIRM_BATCH) {
             let confirmed = executor::confirm(self.shared, self.id, roots)?;

@@ -6,20 +6,20 @@ use std::time::Duration;
 use super::collector::BackendCollector;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::types::BackendId;
 
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(30);
 
 impl BackendCollector {
-    fn reachable(&self, id: &BackendId) -> Result<Arc<dyn Backend>, ReplicationError> {
+    fn reachable(&self, id: &BackendId) -> Result<Arc<dyn Backend>> {
         let down = || BackendError::new(ErrorKind::Unavailable, "it is unreachable");
         Ok(self.shared.registry.get(id).ok_or_else(down)?)
     }
 
     /// Stores the current keyring on a backend, and re-encrypts for a few seconds. Returns whether
     /// another step would make progress.
-    pub(crate) fn reencrypt_step(&self, id: &BackendId) -> Result<bool, ReplicationError> {
+    pub(crate) fn reencrypt_step(&self, id: &BackendId) -> Result<bool> {
         if self.shared.is_stopped() {
             return Err(ReplicationError::ShuttingDown);
         }
@@ -31,11 +31,7 @@ impl BackendCollector {
     }
 
     /// Re-encrypts all that can be. `on_step` is called after each step.
-    pub(crate) fn reencrypt(
-        &self,
-        id: &BackendId,
-        on_step: &mut dyn FnMut(),
-    ) -> Result<(), ReplicationError> {
+    pub(crate) fn reencrypt(&self, id: &BackendId, on_step: &mut dyn FnMut()) -> Result<()> {
         while self.reencrypt_step(id)? {
             on_step();
         }
@@ -43,7 +39,7 @@ impl BackendCollector {
     }
 
     /// Deletes a backend's journal, which is never rewritten, once a checkpoint covers it.
-    pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<(), ReplicationError> {
+    pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<()> {
         let backend = self.reachable(id)?;
         self.checkpointer.streams().end(id);
         self.checkpointer.checkpoint_within(false, CHECKPOINT_DEADLINE)?;

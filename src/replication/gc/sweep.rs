@@ -10,7 +10,7 @@ use super::nodes::CONCURRENCY;
 use crate::backends::Layout;
 use crate::content::{Node, inline_block, parse_node};
 use crate::metadata::ContentRecord;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::replication::machine::LetGo;
 use crate::runtime::{failpoint, in_parallel};
 use crate::types::{Cid, cid};
@@ -41,7 +41,7 @@ impl Sweep<'_> {
         &mut self,
         contents: &[(Cid, ContentRecord)],
         report: &mut Collected,
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<()> {
         let pass = self.pass;
         let roots: Vec<Cid> = contents.iter().map(|(root, _)| *root).collect();
         let due = pass.collectable(&roots)?;
@@ -78,7 +78,7 @@ impl Sweep<'_> {
         owners: &Owners,
         group: &[Cid],
         report: &mut Collected,
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<()> {
         let pass = self.pass;
         let left = self.delete(blocks, owners, report)?;
         let left: HashSet<&Cid> =
@@ -93,7 +93,7 @@ impl Sweep<'_> {
 
     /// Returns a pin's blocks, nodes first. For a very large file, the leaves are capped at the
     /// limit of one pass; the rest become orphans that a listing finds.
-    fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>, ReplicationError> {
+    fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>> {
         let (mut nodes, mut leaves, mut met) = (Vec::new(), Vec::new(), HashSet::new());
         let mut stack = vec![(*root, tsize)];
         while let Some((id, tsize)) = stack.pop() {
@@ -129,7 +129,7 @@ impl Sweep<'_> {
         blocks: Vec<Condemned>,
         owners: &Owners,
         report: &mut Collected,
-    ) -> Result<Vec<Condemned>, ReplicationError> {
+    ) -> Result<Vec<Condemned>> {
         let (nodes, leaves): (Vec<_>, Vec<_>) =
             blocks.into_iter().partition(|block| block.cid.codec() == cid::DAG_PB);
         let mut left = Vec::new();
@@ -150,10 +150,7 @@ impl Sweep<'_> {
 
     /// Sorts nodes into generations, so that a node links only to later generations. An unreadable
     /// node is treated as having no children.
-    fn parents_first(
-        &self,
-        nodes: Vec<Condemned>,
-    ) -> Result<Vec<Vec<Condemned>>, ReplicationError> {
+    fn parents_first(&self, nodes: Vec<Condemned>) -> Result<Vec<Vec<Condemned>>> {
         let among: HashSet<Cid> = nodes.iter().map(|node| node.cid).collect();
         let mut children: HashMap<Cid, Vec<Cid>> = HashMap::new();
         let mut parents: HashMap<Cid, usize> = HashMap::new();
@@ -200,7 +197,7 @@ impl Sweep<'_> {
         batch: &[Condemned],
         owners: &Owners,
         report: &mut Collected,
-    ) -> Result<Vec<Condemned>, ReplicationError> {
+    ) -> Result<Vec<Condemned>> {
         let pass = self.pass;
         pass.check_ownership()?;
         // Keep blocks that other pins need, and all blocks of a replica whose release is no longer
@@ -254,18 +251,13 @@ impl Sweep<'_> {
     }
 
     /// Marks a block that stays on the backend, and all its descendants.
-    pub fn keep(&mut self, id: &Cid) -> Result<(), ReplicationError> {
+    pub fn keep(&mut self, id: &Cid) -> Result<()> {
         self.pass.keep(self.mark, id)
     }
 
     /// Returns true if no pin requires the block. If it is the root of an unreferenced pin, first
     /// removes that pin's replica record in a transaction.
-    fn may_delete(
-        &self,
-        id: &Cid,
-        released: &[Cid],
-        changed: &mut bool,
-    ) -> Result<bool, ReplicationError> {
+    fn may_delete(&self, id: &Cid, released: &[Cid], changed: &mut bool) -> Result<bool> {
         let found = self.pass.shared.machine.let_go(id, self.pass.id)?;
         *changed |= found == LetGo::Changed;
         Ok(found != LetGo::Wanted || released.contains(id))

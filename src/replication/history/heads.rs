@@ -11,7 +11,7 @@ use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::checkpoint::transfer::{Source, has_content, is_damage};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::replication::journal::reader::{Changed, JournalCopy};
 use crate::runtime::replace_file;
 use crate::types::{Cid, Timestamp, VolumeId, cid};
@@ -72,17 +72,14 @@ impl Head {
         Ok(Self { cid: cid::of_raw(&bytes), bytes, manifest, journal: None })
     }
 
-    pub fn read_journal(
-        &self,
-        sources: &[Source<'_>],
-    ) -> Result<Arc<JournalCopy>, ReplicationError> {
+    pub fn read_journal(&self, sources: &[Source<'_>]) -> Result<Arc<JournalCopy>> {
         let mut copy = JournalCopy::default();
         sources.iter().try_for_each(|source| copy.download(source, self.manifest.volume))?;
         Ok(Arc::new(copy))
     }
 
     /// Returns this head with the records that follow it applied.
-    pub fn with_journal(&self, copy: &Arc<JournalCopy>) -> Result<Self, ReplicationError> {
+    pub fn with_journal(&self, copy: &Arc<JournalCopy>) -> Result<Self> {
         let tail = copy.tail(&self.manifest)?;
         let (head, delta) = match tail.applied {
             Some((manifest, delta)) => {
@@ -96,7 +93,7 @@ impl Head {
         Ok(Self { journal: Some(journal), ..head })
     }
 
-    pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self, ReplicationError> {
+    pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self> {
         if *id == cid::of_nothing() {
             return Err(BackendError::new(ErrorKind::Corrupt, "the name is damaged").into());
         }
@@ -104,7 +101,7 @@ impl Head {
     }
 
     /// Like [`Head::read`], but a damaged or missing manifest is `None`.
-    fn read_if_intact(source: &Source<'_>, id: &Cid) -> Result<Option<Self>, ReplicationError> {
+    fn read_if_intact(source: &Source<'_>, id: &Cid) -> Result<Option<Self>> {
         match Self::read(source, id) {
             Err(error) if is_damage(&error) => {
                 tracing::warn!(%error, backend = source.backend.location(), "skipping a manifest");
@@ -116,7 +113,7 @@ impl Head {
 
     /// Downloads and verifies the checkpoint's files and patches into `dir`. Each file comes from
     /// the first source that has it intact.
-    pub fn download(&self, sources: &[Source<'_>], dir: &Path) -> Result<(), ReplicationError> {
+    pub fn download(&self, sources: &[Source<'_>], dir: &Path) -> Result<()> {
         fs::create_dir_all(dir)?;
         let (copy, delta) = match &self.journal {
             Some(journal) => (Arc::clone(&journal.copy), journal.delta.as_ref()),
@@ -168,7 +165,7 @@ pub(crate) struct Heads {
 }
 
 impl Heads {
-    pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self, ReplicationError> {
+    pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self> {
         let (manifests, conflicts) =
             source.names_of_both(&manifest_prefix(volume), &conflict_prefix(volume))?;
         let mut heads = Self { names: manifest_names(volume, &manifests), ..Self::default() };
@@ -215,7 +212,7 @@ impl std::fmt::Display for VolumeSummary {
 }
 
 /// Lists the volumes that have checkpoints on a backend.
-pub(crate) fn volumes_on(source: &Source<'_>) -> Result<Vec<VolumeSummary>, ReplicationError> {
+pub(crate) fn volumes_on(source: &Source<'_>) -> Result<Vec<VolumeSummary>> {
     let names = source.call(source.backend.names("volumes/"))?;
     let ids: BTreeSet<VolumeId> = names.iter().filter_map(|(name, _)| volume_of(name)).collect();
     let mut volumes = Vec::new();

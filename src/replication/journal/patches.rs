@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::record::{Edit, PREFIX_LEN, Prefix, Record};
 use crate::metadata::Namespace;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::runtime::if_exists;
 
 /// The name of the file in a checkpoint folder. It is a concatenation of records.
@@ -26,7 +26,7 @@ pub(crate) struct SavedPatches {
 
 impl SavedPatches {
     /// Indexes the patches in a checkpoint folder, which need not have any.
-    pub fn open(checkpoints: &Path) -> Result<Self, ReplicationError> {
+    pub fn open(checkpoints: &Path) -> Result<Self> {
         let mut saved = Self { path: checkpoints.join(PATCH_FILE), chains: HashMap::new() };
         let Some(file) = if_exists(File::open(&saved.path))? else { return Ok(saved) };
         let damaged = || {
@@ -67,14 +67,14 @@ impl SavedPatches {
     }
 
     /// Returns the bytes of an edit's ranges, in order.
-    pub fn data(&self, saved: &SavedEdit) -> Result<Vec<u8>, ReplicationError> {
+    pub fn data(&self, saved: &SavedEdit) -> Result<Vec<u8>> {
         let mut data = vec![0; saved.edit.bytes() as usize];
         File::open(&self.path)?.read_exact_at(&mut data, saved.offset)?;
         Ok(data)
     }
 
     /// Removes the unreplayed chains that have no patch here, and returns their number.
-    pub fn release_lost_chains(&self, namespace: &Namespace) -> Result<usize, ReplicationError> {
+    pub fn release_lost_chains(&self, namespace: &Namespace) -> Result<usize> {
         let mut lost = namespace.chains.unreplayed_chains()?;
         lost.retain(|_, chain| self.of(chain.id).is_empty());
         namespace.chains.release(&lost)?;
@@ -82,7 +82,7 @@ impl SavedPatches {
     }
 
     /// Deletes the file.
-    pub fn remove(self) -> Result<(), ReplicationError> {
+    pub fn remove(self) -> Result<()> {
         Ok(if_exists(std::fs::remove_file(&self.path)).map(drop)?)
     }
 }

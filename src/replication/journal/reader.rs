@@ -20,7 +20,7 @@ use crate::metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
 use crate::metadata::{Change, Namespace};
 use crate::replication::checkpoint::local_manifests::entry;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::types::{Ino, VolumeId, WriterId};
 
 /// Limits on the segments that are downloaded at once.
@@ -52,11 +52,7 @@ pub(crate) struct Tail {
 
 impl JournalCopy {
     /// Adds the records of a backend.
-    pub fn download(
-        &mut self,
-        source: &Source<'_>,
-        volume: VolumeId,
-    ) -> Result<(), ReplicationError> {
+    pub fn download(&mut self, source: &Source<'_>, volume: VolumeId) -> Result<()> {
         let Some(store) = source.backend.journal() else { return Ok(()) };
         let mut listed = segments::list(source, volume)?;
         listed.retain(|segment| !segment.is_fence());
@@ -98,7 +94,7 @@ impl JournalCopy {
         Ok(())
     }
 
-    fn read(&self, at: &Range<u64>) -> Result<Record, ReplicationError> {
+    fn read(&self, at: &Range<u64>) -> Result<Record> {
         let damaged = || std::io::Error::other("the temporary copy of the journal is damaged");
         let mut bytes = vec![0; (at.end - at.start) as usize];
         self.file.as_ref().ok_or_else(damaged)?.read_exact_at(&mut bytes, at.start)?;
@@ -106,7 +102,7 @@ impl JournalCopy {
     }
 
     /// Applies the records that follow `manifest`, up to the first one that is missing.
-    pub fn tail(&self, manifest: &Manifest) -> Result<Tail, ReplicationError> {
+    pub fn tail(&self, manifest: &Manifest) -> Result<Tail> {
         let stream = manifest.writer.stream();
         let mut position = manifest.versions.get(&stream.to_string()).copied().unwrap_or(0);
         let (mut tail, mut usable, mut last) = (Tail::default(), Vec::new(), None);
@@ -156,11 +152,7 @@ impl JournalCopy {
 
     /// Returns what the records after `position` change, if damage lies before them. A
     /// mere gap proves no loss, because uploads can complete out of order.
-    fn lost_after(
-        &self,
-        stream: WriterId,
-        position: u64,
-    ) -> Result<Option<Changed>, ReplicationError> {
+    fn lost_after(&self, stream: WriterId, position: u64) -> Result<Option<Changed>> {
         let later = (stream, position.saturating_add(1))..=(stream, u64::MAX);
         let mut lost: Option<Changed> = None;
         for (_, changed) in self.after_damage.range(later.clone()) {
@@ -180,11 +172,7 @@ impl JournalCopy {
     }
 
     /// Saves the patches of the history `versions` in the checkpoint folder `dir`.
-    pub fn save_patches(
-        &self,
-        versions: &BTreeMap<String, u64>,
-        dir: &Path,
-    ) -> Result<(), ReplicationError> {
+    pub fn save_patches(&self, versions: &BTreeMap<String, u64>, dir: &Path) -> Result<()> {
         if self.records.is_empty() {
             return Ok(());
         }

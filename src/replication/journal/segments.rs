@@ -10,7 +10,7 @@ use super::record::Decoded;
 use crate::backends::{BackendError, ErrorKind, JournalStore};
 use crate::metadata::MetadataError;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::runtime::failpoint;
 use crate::types::{VolumeId, WriterId};
 
@@ -88,10 +88,7 @@ impl Segment {
 }
 
 /// Lists a volume's segments and fences, by stream and number. Ignores foreign files.
-pub(crate) fn list(
-    source: &Source<'_>,
-    volume: VolumeId,
-) -> Result<Vec<Segment>, ReplicationError> {
+pub(crate) fn list(source: &Source<'_>, volume: VolumeId) -> Result<Vec<Segment>> {
     let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
     Ok(parse_listing(source.call(store.list_segments())?, volume))
 }
@@ -110,7 +107,7 @@ pub(crate) fn last_record(
     source: &Source<'_>,
     listed: &[Segment],
     stream: WriterId,
-) -> Result<u64, ReplicationError> {
+) -> Result<u64> {
     let Some(store) = source.backend.journal() else { return Ok(0) };
     for segment in listed.iter().rev().filter(|one| one.id.stream == stream && !one.is_fence()) {
         if let Some(record) = source.call(segment.read(store))??.records.last() {
@@ -125,8 +122,8 @@ pub(crate) fn last_record(
 pub(crate) fn fence_others(
     source: &Source<'_>,
     (volume, own): (VolumeId, Option<WriterId>),
-    verify: &dyn Fn() -> Result<(), ReplicationError>,
-) -> Result<Vec<Segment>, ReplicationError> {
+    verify: &dyn Fn() -> Result<()>,
+) -> Result<Vec<Segment>> {
     let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
     for round in 0..FENCE_ROUNDS {
         let listed = list(source, volume)?;

@@ -18,7 +18,7 @@ use super::segments::{Segment, SegmentId};
 use super::write_times::WriteTimes;
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::runtime::{Cancel, failpoint};
 use crate::types::{BackendId, WriterId};
 
@@ -293,8 +293,8 @@ impl Streams {
     pub fn audit(
         &self,
         (id, own): (&BackendId, WriterId),
-        list: impl FnOnce() -> Result<Vec<Segment>, ReplicationError>,
-    ) -> Result<Vec<Segment>, ReplicationError> {
+        list: impl FnOnce() -> Result<Vec<Segment>>,
+    ) -> Result<Vec<Segment>> {
         let run = self.all.lock().get(id).and_then(|stream| Some(stream.active.as_ref()?.run));
         let listed = list()?;
         let (ours, others): (Vec<&Segment>, _) =
@@ -314,12 +314,7 @@ impl Streams {
     }
 
     /// Deletes obsolete segments from a backend.
-    pub fn trim(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-        trim: Trim,
-    ) -> Result<(), ReplicationError> {
+    pub fn trim(&self, id: &BackendId, source: &Source<'_>, trim: Trim) -> Result<()> {
         let Some(store) = source.backend.journal() else { return Ok(()) };
         let obsolete: Vec<SegmentId> = self.all.lock().get(id).map_or_else(Vec::new, |stream| {
             // The newest entry may still be in flight, so the last stored one marks the end.

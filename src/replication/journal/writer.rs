@@ -18,7 +18,7 @@ use super::streams::{Run, Target};
 use crate::backends::kind_named;
 use crate::metadata::{Chain, InodeRecord};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{
     Candidate, Decision, LevelProgress, Requirement, domains_of, is_aged,
 };
@@ -250,11 +250,7 @@ impl Journal {
     }
 
     /// Returns the replication progress of a content, without the replicas that need an audit.
-    pub fn progress(
-        &self,
-        root: &Cid,
-        policy: &Policy,
-    ) -> Result<Option<LevelProgress>, ReplicationError> {
+    pub fn progress(&self, root: &Cid, policy: &Policy) -> Result<Option<LevelProgress>> {
         let shared = &self.shared;
         let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
         Ok(shared.namespace.content(root)?.map(|mut record| {
@@ -271,7 +267,7 @@ impl Journal {
         chain: Option<Chain>,
         edit: Edit,
         data: &[u8],
-    ) -> Result<Chain, ReplicationError> {
+    ) -> Result<Chain> {
         let namespace = &self.shared.namespace;
         // The lock puts the row and its patch into the same record.
         let mut pending = self.pending.lock();
@@ -301,7 +297,7 @@ impl Journal {
 
     /// Makes all changes so far durable locally, and queues a record of them for the backends. The
     /// ticket also covers `chain`.
-    pub fn flush(&self, chain: Option<&Chain>) -> Result<Ticket, ReplicationError> {
+    pub fn flush(&self, chain: Option<&Chain>) -> Result<Ticket> {
         let begun = self.pending.lock().captures;
         let mut built = self.built.lock();
         let targets = self.ready_targets();
@@ -320,7 +316,7 @@ impl Journal {
         Ok(ticket)
     }
 
-    fn build(&self, targets: &[Target]) -> Result<Built, ReplicationError> {
+    fn build(&self, targets: &[Target]) -> Result<Built> {
         let (namespace, streams) = (&self.shared.namespace, self.checkpointer.streams());
         let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
         let mut pending = self.pending.lock();
@@ -378,7 +374,7 @@ impl Journal {
     ///
     /// # Errors
     /// Fails in a fenced session, or if the deadline passes and the policy fails degraded writes.
-    pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt, ReplicationError> {
+    pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt> {
         let (streams, start) = (self.checkpointer.streams(), Instant::now());
         let (mut records, mut checkpoints) = (streams.subscribe(), self.checkpointer.subscribe());
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());

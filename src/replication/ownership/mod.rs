@@ -25,7 +25,7 @@ use self::claims::{claim_name, ping_name};
 use self::record::Beacon;
 pub(crate) use self::record::{Host, OwnerRecord};
 use super::checkpoint::transfer::{Source, relist};
-use super::error::ReplicationError;
+use super::error::{ReplicationError, Result};
 use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::Shutdown;
 use crate::types::{BackendId, Block, Cid, Timestamp, VolumeId, cid};
@@ -162,7 +162,7 @@ impl Ownership {
     }
 
     /// Lists the claims. A claim of this session is only reported missing after several listings.
-    pub fn claims(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims, ReplicationError> {
+    pub fn claims(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims> {
         relist(|| Claims::read(source, &self.volume), |claims| self.is_plausible(id, claims))
     }
 
@@ -178,16 +178,11 @@ impl Ownership {
     }
 
     /// Lists the claims, and fails unless this session owns the backend.
-    pub fn verify(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims, ReplicationError> {
+    pub fn verify(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims> {
         self.require_held(id, source, self.claims(id, source)?)
     }
 
-    fn require_held(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-        claims: Claims,
-    ) -> Result<Claims, ReplicationError> {
+    fn require_held(&self, id: &BackendId, source: &Source<'_>, claims: Claims) -> Result<Claims> {
         let location = source.backend.location();
         match self.state(id, &claims) {
             ClaimState::Held => Ok(claims),
@@ -214,7 +209,7 @@ impl Ownership {
     }
 
     /// Returns whether this session owns the backend, without claiming it.
-    pub fn holds(&self, id: &BackendId, source: &Source<'_>) -> Result<bool, ReplicationError> {
+    pub fn holds(&self, id: &BackendId, source: &Source<'_>) -> Result<bool> {
         Ok(self.state(id, &self.claims(id, source)?) == ClaimState::Held)
     }
 
@@ -224,12 +219,7 @@ impl Ownership {
     /// `Fenced` if another session claimed it at the same time and won. If a first claim is below
     /// that of a session that has ended, `listed` was wrong: the claim is withdrawn, and the error
     /// is transient.
-    pub fn acquire(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-        listed: &Claims,
-    ) -> Result<(), ReplicationError> {
+    pub fn acquire(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<()> {
         // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
         let renewed = self.held.lock().get(id).map(|held| held.epoch);
         let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
@@ -259,12 +249,7 @@ impl Ownership {
     }
 
     /// Rewrites the record of a held backend if it was pinged or the settings changed.
-    pub fn refresh(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-        claims: &Claims,
-    ) -> Result<(), ReplicationError> {
+    pub fn refresh(&self, id: &BackendId, source: &Source<'_>, claims: &Claims) -> Result<()> {
         let Some(held) = self.held.lock().get(id).cloned() else { return Ok(()) };
         if claims.pings.is_empty() && held.settings == self.settings() {
             return Ok(());
@@ -274,11 +259,7 @@ impl Ownership {
     }
 
     /// Rewrites the record of a held backend if the settings changed.
-    pub fn publish_settings(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-    ) -> Result<(), ReplicationError> {
+    pub fn publish_settings(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         let published = self.held.lock().get(id).map(|held| held.settings.clone());
         if published.is_none_or(|published| published == self.settings()) {
             return Ok(());
@@ -287,14 +268,14 @@ impl Ownership {
     }
 
     /// Marks the claim as released, so that the next owner need not wait for a ping.
-    pub fn release(&self, id: &BackendId, source: &Source<'_>) -> Result<(), ReplicationError> {
+    pub fn release(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         let held = self.held.lock().get(id).map(|held| held.epoch);
         held.filter(|_| self.description.is_some())
             .map_or(Ok(()), |epoch| self.publish(id, source, epoch, true))
     }
 
     /// Withdraws the release of a claim that is still held, as on an ejected disk that has returned.
-    pub fn resume(&self, id: &BackendId, source: &Source<'_>) -> Result<(), ReplicationError> {
+    pub fn resume(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         let released =
             self.held.lock().get(id).filter(|held| held.is_released).map(|held| held.epoch);
         released.map_or(Ok(()), |epoch| self.publish(id, source, epoch, false))
@@ -310,7 +291,7 @@ impl Ownership {
         source: &Source<'_>,
         epoch: u64,
         released: bool,
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<()> {
         let lock = Arc::clone(self.publishing.lock().entry(id.clone()).or_default());
         let _alone = lock.lock();
         let settings = self.settings();
@@ -352,7 +333,7 @@ impl Ownership {
         claim: &Claim,
         own_sessions: &[String],
         (shutdown, waiting): (&Shutdown, &dyn Fn(&OwnerRecord, Duration)),
-    ) -> Result<Option<OwnerRecord>, ReplicationError> {
+    ) -> Result<Option<OwnerRecord>> {
         if self.take_over
             || claim.session == self.session
             || self.superseded.lock().contains(&claim.session)
@@ -392,7 +373,7 @@ impl Ownership {
         pinged: &Claim,
         patience: Duration,
         shutdown: &Shutdown,
-    ) -> Result<Option<OwnerRecord>, ReplicationError> {
+    ) -> Result<Option<OwnerRecord>> {
         let start = Instant::now();
         while start.elapsed() < patience {
             if shutdown.wait(PING_POLL) {

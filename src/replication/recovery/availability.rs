@@ -10,7 +10,7 @@ use super::survey::{Survey, Surveyed};
 use crate::backends::Presence;
 use crate::content::{inline_block, is_self_contained};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, Namespace, VerifyMethod};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
 
 /// Number of pins per presence query.
@@ -50,7 +50,7 @@ pub(crate) fn check_copies(
     namespace: &Namespace,
     survey: &Survey,
     now: Timestamp,
-) -> Result<CheckedCopies, ReplicationError> {
+) -> Result<CheckedCopies> {
     check_pins(namespace, survey, now, &|_| true)
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn find_unrecorded_copies(
     namespace: &Namespace,
     survey: &Survey,
     now: Timestamp,
-) -> Result<CheckedCopies, ReplicationError> {
+) -> Result<CheckedCopies> {
     check_pins(namespace, survey, now, &|record| !record.is_elsewhere())
 }
 
@@ -69,7 +69,7 @@ fn check_pins(
     survey: &Survey,
     now: Timestamp,
     is_wanted: &dyn Fn(&ContentRecord) -> bool,
-) -> Result<CheckedCopies, ReplicationError> {
+) -> Result<CheckedCopies> {
     let mut failed = BTreeSet::new();
     let (mut after, mut unsent) = (None, HashSet::new());
     loop {
@@ -150,7 +150,7 @@ fn presence<'s>(
 pub(crate) fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
-) -> Result<Unreadable, ReplicationError> {
+) -> Result<Unreadable> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
     let lacking =

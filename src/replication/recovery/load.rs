@@ -15,7 +15,7 @@ use crate::metadata::{Change, Namespace};
 use crate::replication::checkpoint::checkpointer::INHERITED;
 use crate::replication::checkpoint::local_manifests::newest_local;
 use crate::replication::checkpoint::transfer::{Source, is_damage};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_prefix, volumes_on};
 use crate::replication::journal::patches::SavedPatches;
 use crate::replication::policy::Policy;
@@ -80,7 +80,7 @@ pub fn recover(
     namespace: &Namespace,
     checkpoints: &Path,
     bridge: &Bridge,
-) -> Result<Recovered, ReplicationError> {
+) -> Result<Recovered> {
     let volume = choose_volume(source, bridge)?;
     // The backend's id in the volume is unknown, so its replicas are recorded under a placeholder
     // that is removed afterwards.
@@ -96,15 +96,12 @@ pub fn recover(
 pub(crate) fn volumes_on_backend(
     backend: &Arc<dyn Backend>,
     bridge: &Bridge,
-) -> Result<Vec<VolumeSummary>, ReplicationError> {
+) -> Result<Vec<VolumeSummary>> {
     volumes_on(&Source { backend, bridge })
 }
 
 /// Returns the volume that the user named, or else the only one on the backend.
-pub(crate) fn choose_volume(
-    source: &RecoverSource,
-    bridge: &Bridge,
-) -> Result<VolumeId, ReplicationError> {
+pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<VolumeId> {
     if let Some(volume) = source.volume {
         return Ok(volume);
     }
@@ -135,11 +132,7 @@ impl Loaded {
     /// Checks the replica records against the backends. A file whose content never reached a
     /// backend is rolled back to its previous content. Unless every backend has answered, that is
     /// left pending.
-    pub fn check(
-        mut self,
-        namespace: &Namespace,
-        survey: &Survey,
-    ) -> Result<Recovered, ReplicationError> {
+    pub fn check(mut self, namespace: &Namespace, survey: &Survey) -> Result<Recovered> {
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
         if !is_conclusive || !self.is_covered_by(survey) {
@@ -171,7 +164,7 @@ pub(crate) fn load_newest(
     namespace: &Namespace,
     checkpoints: &Path,
     location: &str,
-) -> Result<Loaded, ReplicationError> {
+) -> Result<Loaded> {
     let (journal, mut unread) = (survey.read_journal(), Vec::new());
     for (id, error) in journal.failures {
         if survey.backends.first().is_some_and(|first| first.id == id) {
@@ -235,7 +228,7 @@ pub(crate) fn load_newest(
 }
 
 /// Returns the newest checkpoint in the volume's own directory, if all its files exist.
-pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>, ReplicationError> {
+pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>> {
     let newest = newest_local(checkpoints)?.filter(|(manifest, _)| !manifest.base.files.is_empty());
     Ok(newest.map(|(manifest, _)| Head::decode(manifest.encode()?.into())).transpose()?)
 }
@@ -246,7 +239,7 @@ pub(crate) fn load_head(
     head: &Head,
     (namespace, checkpoints): (&Namespace, &Path),
     own: bool,
-) -> Result<Loaded, ReplicationError> {
+) -> Result<Loaded> {
     let manifest = Manifest::clone(&head.manifest);
     let path = checkpoints.join(format!("manifest-{:012}.json", manifest.sequence));
     replace_file(&path, &head.bytes, 0o644)?;

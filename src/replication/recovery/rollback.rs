@@ -11,7 +11,7 @@ use super::pending::unplaced_contents;
 use super::survey::Survey;
 use crate::content::is_self_contained;
 use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::replication::journal::patches::SavedPatches;
 use crate::store::StoreError;
 use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
@@ -52,7 +52,7 @@ pub(crate) fn rewind_to_chains(
     namespace: &Namespace,
     patches: &SavedPatches,
     survey: &Survey,
-) -> Result<HashSet<Ino>, ReplicationError> {
+) -> Result<HashSet<Ino>> {
     let mut incomplete = HashSet::new();
     for (ino, mut chain) in namespace.chains.all() {
         let Some(inode) = namespace.tree.linked_inode(ino)? else { continue };
@@ -89,7 +89,7 @@ pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
     incomplete: &HashSet<Ino>,
-) -> Result<Unsent, ReplicationError> {
+) -> Result<Unsent> {
     let mut unsent = Unsent::default();
     if lost.is_empty() && incomplete.is_empty() {
         return Ok(unsent);
@@ -157,7 +157,7 @@ pub(crate) fn remove_unsent(
     namespace: &Namespace,
     is_cached: impl Fn(&Cid) -> Result<bool, StoreError>,
     now: Timestamp,
-) -> Result<NamedFiles, ReplicationError> {
+) -> Result<NamedFiles> {
     let mut removed = NamedFiles::default();
     for file in names_of_contents(namespace, &unplaced_contents(namespace)?)? {
         if file.kind == FileKind::File

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
     Head, Heads, LocalHistory, Version, manifest_names, manifest_prefix,
 };
@@ -36,7 +36,7 @@ impl Surveyed {
         backend: Arc<dyn Backend>,
         volume: VolumeId,
         bridge: &Bridge,
-    ) -> Result<Self, ReplicationError> {
+    ) -> Result<Self> {
         let source = Source { backend: &backend, bridge };
         let (claims, heads) = (Claims::read(&source, &volume)?, Heads::read(&source, &volume)?);
         let mut last_record = None;
@@ -55,8 +55,8 @@ pub(crate) fn read_newest_manifest(
     backend: &Arc<dyn Backend>,
     volume: &VolumeId,
     bridge: &Bridge,
-    before_read: impl FnOnce(&Cid) -> Result<(), ReplicationError>,
-) -> Result<Option<Head>, ReplicationError> {
+    before_read: impl FnOnce(&Cid) -> Result<()>,
+) -> Result<Option<Head>> {
     let source = Source { backend, bridge };
     let names = source.call(backend.names(&manifest_prefix(volume)))?;
     let Some((_, id)) = manifest_names(volume, &names).pop() else { return Ok(None) };
@@ -174,7 +174,7 @@ impl Survey {
         own_sessions: &[String],
         waiting: &(dyn Fn(&OwnerRecord, Duration) + Sync),
         deadline: Duration,
-    ) -> Result<Takeover, ReplicationError> {
+    ) -> Result<Takeover> {
         let claims = self.writable_claims();
         let check = |(one, claim): &(&Surveyed, &Claim)| {
             let wait = (&Shutdown::default(), waiting as &dyn Fn(&_, _));
@@ -216,11 +216,7 @@ impl Survey {
 
     /// Like [`Survey::take_ownership`], for an elected leader: it pings nobody, and fails unless it
     /// has fenced every surveyed backend.
-    pub fn seize(
-        &mut self,
-        ownership: &Ownership,
-        deadline: Duration,
-    ) -> Result<(), ReplicationError> {
+    pub fn seize(&mut self, ownership: &Ownership, deadline: Duration) -> Result<()> {
         let mut writable: Vec<_> = self.backends.iter().collect();
         writable.retain(|one| !one.backend.capabilities().read_only);
         let fenced = in_parallel(&writable, |one| self.claim_and_fence(ownership, one));
@@ -229,11 +225,7 @@ impl Survey {
         Ok(())
     }
 
-    fn claim_and_fence(
-        &self,
-        ownership: &Ownership,
-        one: &Surveyed,
-    ) -> Result<(), ReplicationError> {
+    fn claim_and_fence(&self, ownership: &Ownership, one: &Surveyed) -> Result<()> {
         let source = self.source(one);
         ownership.acquire(&one.id, &source, &one.claims)?;
         let verify = || ownership.verify(&one.id, &source).map(drop);

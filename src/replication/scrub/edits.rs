@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use crate::content::parse_node;
 use crate::metadata::{CopyRecord, CopyState, VerifyMethod};
 use crate::replication::dag_walk::children;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Standing, apart};
 use crate::replication::shared::Shared;
 use crate::types::{Cid, cid};
@@ -26,11 +26,7 @@ pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) ->
     })
 }
 
-fn verified_ancestor(
-    shared: &Shared,
-    root: &Cid,
-    copy: &CopyRecord,
-) -> Result<Option<Cid>, ReplicationError> {
+fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<Option<Cid>> {
     let places = shared.registry.places();
     let counts = |copy: &CopyRecord| matches!(places.standing(copy), Some((_, Standing::Good)));
     let is_new = copy.state == CopyState::Claimed && copy.method == VerifyMethod::Written;
@@ -57,11 +53,7 @@ fn verified_ancestor(
 }
 
 /// Returns blocks of `old`. It descends both DAGs level by level, but only where they differ.
-fn blocks_along_changes(
-    shared: &Shared,
-    old: Cid,
-    new: Cid,
-) -> Result<HashSet<Cid>, ReplicationError> {
+fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<Cid>> {
     let below = |level: &HashSet<Cid>, unchanged: &HashSet<Cid>| {
         let mut next = HashSet::new();
         for node in level.difference(unchanged).filter(|block| block.codec() == cid::DAG_PB) {

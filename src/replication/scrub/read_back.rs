@@ -10,7 +10,7 @@ use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{VisitedBlocks, stopped};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::types::{Block, Cid, cid, sha256};
 
@@ -44,7 +44,7 @@ impl<'a> UnhashedLeaves<'a> {
     }
 
     /// Returns `data`, unless this block or an earlier one has been found corrupt.
-    fn check(&mut self, cid: &Cid, data: Bytes) -> Result<Option<Bytes>, ReplicationError> {
+    fn check(&mut self, cid: &Cid, data: Bytes) -> Result<Option<Bytes>> {
         let batch_len = sha256::batch_len(data.len()).min(self.max_bytes / data.len().max(1));
         let block = Block { cid: *cid, data: data.clone() };
         if cid.codec() != cid::RAW || batch_len < 2 {
@@ -55,7 +55,7 @@ impl<'a> UnhashedLeaves<'a> {
     }
 
     /// Empties the batch, and returns whether all of it was intact.
-    fn hash(&mut self) -> Result<bool, ReplicationError> {
+    fn hash(&mut self) -> Result<bool> {
         let blocks = std::mem::take(&mut self.blocks);
         if blocks.len() < MIN_SHARED_BATCH {
             return Ok(blocks.iter().all(Block::is_intact));
@@ -72,7 +72,7 @@ pub(in crate::replication) fn read_back(
     calls: &BackendCalls,
     root: &Cid,
     verified: &HashSet<Cid>,
-) -> Result<(Found, u64), ReplicationError> {
+) -> Result<(Found, u64)> {
     let failure = RefCell::new(None);
     let mut bytes = 0;
     let mut met = VisitedBlocks::default();

@@ -15,7 +15,7 @@ use crate::content::{is_self_contained, parse_node};
 use crate::metadata::{ContentRecord, EventKind};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{VisitedBlocks, children};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::store::MarkSet;
 use crate::types::{BackendId, Cid, cid};
@@ -32,7 +32,7 @@ const SAMPLE_MIN_BYTES: u64 = 1 << 20;
 const SAMPLE_BLOCKS: usize = 256;
 
 /// Runs the checks that are pending on reachable backends. One that fails stays pending.
-pub(super) fn check_returned(shared: &Shared) -> Result<(), ReplicationError> {
+pub(super) fn check_returned(shared: &Shared) -> Result<()> {
     let pending = shared.registry.fleet().read().returned();
     for id in pending {
         let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
@@ -107,7 +107,7 @@ fn filter_key(block: &Cid, len: u64) -> Cid {
 }
 
 impl ReturnCheck<'_> {
-    fn find_problem(&mut self) -> Result<Option<&'static str>, ReplicationError> {
+    fn find_problem(&mut self) -> Result<Option<&'static str>> {
         if !self.backend.capabilities().list {
             return Ok(Some("it was unreachable for a long time, and cannot be listed"));
         }
@@ -120,7 +120,7 @@ impl ReturnCheck<'_> {
             .then_some("some of its blocks were damaged while it was unreachable"))
     }
 
-    fn list(&self) -> Result<MarkSet, ReplicationError> {
+    fn list(&self) -> Result<MarkSet> {
         let blocks = self.shared.namespace.stats().blocks_estimate().max(FILTER_MIN_BLOCKS);
         let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
         let mut from: Option<String> = None;
@@ -136,7 +136,7 @@ impl ReturnCheck<'_> {
         }
     }
 
-    fn has_incomplete_content(&mut self, listed: &MarkSet) -> Result<bool, ReplicationError> {
+    fn has_incomplete_content(&mut self, listed: &MarkSet) -> Result<bool> {
         let mut after = None;
         loop {
             let page = self.shared.namespace.contents_page(after.as_ref(), PAGE)?;
@@ -163,7 +163,7 @@ impl ReturnCheck<'_> {
         root: &Cid,
         record: &ContentRecord,
         listed: &MarkSet,
-    ) -> Result<ControlFlow<()>, ReplicationError> {
+    ) -> Result<ControlFlow<()>> {
         let mut stack = vec![(*root, (root.codec() == cid::RAW).then_some(record.size))];
         let mut visited = VisitedBlocks::default();
         while let Some((block, len)) = stack.pop() {
@@ -191,18 +191,18 @@ impl ReturnCheck<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
-    fn is_damaged(&self, root: &Cid) -> Result<bool, ReplicationError> {
+    fn is_damaged(&self, root: &Cid) -> Result<bool> {
         let (found, _) =
             audit_sample(&self.backend, &self.calls, root, 1, &mut fastrand::Rng::new())?;
         Ok(matches!(found, Found::Missing | Found::Wrong) && self.is_recorded(root)?)
     }
 
     /// The blocks of a file that was deleted meanwhile may have been collected.
-    fn is_recorded(&self, root: &Cid) -> Result<bool, ReplicationError> {
+    fn is_recorded(&self, root: &Cid) -> Result<bool> {
         Ok(current_copy(self.shared, self.id, root)?.is_some())
     }
 
-    fn has_corrupt_sample(&mut self) -> Result<bool, ReplicationError> {
+    fn has_corrupt_sample(&mut self) -> Result<bool> {
         let mut left = (self.sample.met_bytes / SAMPLE_DIVISOR).max(SAMPLE_MIN_BYTES);
         fastrand::shuffle(&mut self.sample.blocks);
         for (root, block) in &self.sample.blocks {

@@ -19,7 +19,7 @@ use super::return_check::check_returned;
 use super::summary::ScrubSummary;
 use crate::backends::Backend;
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::Outcome;
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
@@ -41,7 +41,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// Starts the verifier thread.
-pub(crate) fn start(shared: &Arc<Shared>) -> Result<(), ReplicationError> {
+pub(crate) fn start(shared: &Arc<Shared>) -> Result<()> {
     let shared = Arc::clone(shared);
     Worker::new("cairn-verify").run(move || run(&shared))?;
     Ok(())
@@ -116,7 +116,7 @@ fn verify_slice(
     shared: &Shared,
     summary: &mut ScrubSummary,
     pacing: &mut LargeReadPacing,
-) -> Result<(usize, u64), ReplicationError> {
+) -> Result<(usize, u64)> {
     let start = Instant::now();
     pacing.deferred = false;
     let mut batch = shared.machine.take_proofs(BATCH);
@@ -182,7 +182,7 @@ fn verify_remote(
     shared: &Shared,
     (id, backend): (&BackendId, &Arc<dyn Backend>),
     root: &Cid,
-) -> Result<Option<Verification>, ReplicationError> {
+) -> Result<Option<Verification>> {
     let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
     let looked = match depth(shared, id, root)? {
         Depth::Full => {
@@ -215,7 +215,7 @@ fn verify_remote(
 pub(crate) fn verify_local_copy(
     shared: &Shared,
     roots: &[Cid],
-) -> Result<(Vec<(Cid, Outcome)>, u64), ReplicationError> {
+) -> Result<(Vec<(Cid, Outcome)>, u64)> {
     let (mut outcomes, mut all) = (Vec::new(), 0);
     for root in roots {
         match shared.fetcher.verify_local(root) {
@@ -255,7 +255,7 @@ pub(crate) fn current_copy(
     shared: &Shared,
     id: &BackendId,
     root: &Cid,
-) -> Result<Option<CopyRecord>, ReplicationError> {
+) -> Result<Option<CopyRecord>> {
     let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
     let mut copies = record.into_iter().flat_map(|record| record.copies);
     Ok(copies.find(|copy| copy.backend == *id && copy.state != CopyState::Released))

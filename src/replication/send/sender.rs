@@ -19,7 +19,7 @@ use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence
 use crate::content::{ContentError, is_self_contained, parse_node, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{children, outcome, stopped};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::fetch::fetcher::Fetcher;
 use crate::replication::scrub::read_back::Found;
 use crate::runtime::progress::inherit_in_task;
@@ -138,7 +138,7 @@ impl<'s> Sender<'s> {
 
     /// Adds a DAG to the upload. It is durable only once [`Sender::finish`] succeeds. After an
     /// error, no node is uploaded without its children.
-    pub fn add(&mut self, root: &Cid) -> Result<Skipped, ReplicationError> {
+    pub fn add(&mut self, root: &Cid) -> Result<Skipped> {
         if is_self_contained(root) {
             return Ok(Skipped::default());
         }
@@ -151,7 +151,7 @@ impl<'s> Sender<'s> {
 
     /// Walks a DAG and uploads its missing blocks. Skips leaves that the backend has with the right
     /// length, and subtrees recently found complete. Descends into other present nodes.
-    fn add_dag(&mut self, root: &Cid) -> Result<Skipped, ReplicationError> {
+    fn add_dag(&mut self, root: &Cid) -> Result<Skipped> {
         let (calls, backend, fetcher) = (self.calls, self.backend, self.fetcher);
         let below = self.below;
         let held_nodes: RefCell<HashSet<Cid>> = RefCell::default();
@@ -264,7 +264,7 @@ impl<'s> Sender<'s> {
     }
 
     /// Queues a node behind its descendants. `data` is `None` if the backend already has the node.
-    pub(crate) fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<(), ReplicationError> {
+    pub(crate) fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<()> {
         if data.is_some() && !self.pushed.insert(*id) {
             return Ok(());
         }
@@ -280,7 +280,7 @@ impl<'s> Sender<'s> {
     }
 
     /// Moves waiting nodes into the batch once their children are stored or precede them in it.
-    fn release(&mut self) -> Result<(), ReplicationError> {
+    fn release(&mut self) -> Result<()> {
         let is_due = |next: &PendingNode, in_flight_batches: &BTreeSet<u64>| {
             in_flight_batches.first().is_none_or(|first| *first > next.below)
         };
@@ -316,11 +316,11 @@ impl<'s> Sender<'s> {
         self.pushed.insert(*id)
     }
 
-    fn push(&mut self, block: Block) -> Result<(), ReplicationError> {
+    fn push(&mut self, block: Block) -> Result<()> {
         if self.is_new(&block.cid) { self.gather(block) } else { Ok(()) }
     }
 
-    fn push_lazy(&mut self, id: Cid, len: u64) -> Result<(), ReplicationError> {
+    fn push_lazy(&mut self, id: Cid, len: u64) -> Result<()> {
         if !self.is_new(&id) {
             return Ok(());
         }
@@ -362,7 +362,7 @@ impl<'s> Sender<'s> {
         self.source.failure.lock().take()
     }
 
-    fn gather(&mut self, block: Block) -> Result<(), ReplicationError> {
+    fn gather(&mut self, block: Block) -> Result<()> {
         self.bytes += block.data.len();
         self.batch.push(block);
         if self.bytes >= self.batch_bytes || self.batch.len() >= self.batch_blocks {
@@ -373,7 +373,7 @@ impl<'s> Sender<'s> {
 
     /// Starts uploading the current batch. Blocks only while the limit on puts in flight is
     /// reached.
-    fn flush(&mut self) -> Result<(), ReplicationError> {
+    fn flush(&mut self) -> Result<()> {
         if self.is_empty() {
             return Ok(());
         }
@@ -400,7 +400,7 @@ impl<'s> Sender<'s> {
     }
 
     /// Waits for all puts in flight.
-    fn drain(&mut self) -> Result<(), ReplicationError> {
+    fn drain(&mut self) -> Result<()> {
         let (in_flight, in_flight_batches) = (&mut self.in_flight, &mut self.in_flight_batches);
         self.calls.wait(async move {
             while !in_flight.is_empty() {
@@ -411,7 +411,7 @@ impl<'s> Sender<'s> {
     }
 
     /// Blocks until everything added is durable on the backend.
-    pub fn finish(&mut self) -> Result<(), ReplicationError> {
+    pub fn finish(&mut self) -> Result<()> {
         loop {
             self.release()?;
             if self.in_flight.is_empty() && self.waiting.is_empty() {
@@ -432,7 +432,7 @@ impl<'s> Sender<'s> {
 
     /// Replaces every corrupt or missing block of a replica. A plain upload would skip a corrupt
     /// block of the right length. A read that merely fails never causes a deletion.
-    pub fn repair(&self, root: &Cid) -> Result<(), ReplicationError> {
+    pub fn repair(&self, root: &Cid) -> Result<()> {
         let failure = RefCell::new(None);
         let fail = |error: ReplicationError| {
             *failure.borrow_mut() = Some(error);
@@ -455,7 +455,7 @@ impl<'s> Sender<'s> {
         outcome(failure.into_inner(), walked)
     }
 
-    fn look(&self, id: &Cid) -> Result<Found, ReplicationError> {
+    fn look(&self, id: &Cid) -> Result<Found> {
         match self.calls.wait(self.backend.get(id, None)) {
             Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => Ok(Found::Good),
             Ok(_) => Ok(Found::Wrong),

@@ -13,7 +13,7 @@
 use std::time::{Duration, Instant};
 
 use super::budget::{Budget, free_share};
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::local::{LocalStore, PackTicket};
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
@@ -44,7 +44,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// Same as [`LocalStore::append`] and [`LocalStore::sync`].
-    pub fn keep(&self, block: &Block) -> Result<Kept, StoreError> {
+    pub fn keep(&self, block: &Block) -> Result<Kept> {
         let Some(budget) = &self.budget else {
             let is_full =
                 matches!(self.admit(block.data.len() as u64, 0), Err(StoreError::NoSpace));
@@ -83,7 +83,7 @@ impl LocalStore {
     }
 
     /// Returns whether `len` bytes fit in the budget, waiting briefly for eviction if needed.
-    fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<bool, StoreError> {
+    fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<bool> {
         let start = Instant::now();
         loop {
             if self.used()?.saturating_add(len) <= budget.bytes() {
@@ -107,7 +107,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Io`.
-    pub fn excess(&self) -> Result<u64, StoreError> {
+    pub fn excess(&self) -> Result<u64> {
         let Some(budget) = &self.budget else { return Ok(0) };
         let usage = self.usage()?;
         budget.fit_to_disk(&usage);
@@ -115,7 +115,7 @@ impl LocalStore {
     }
 
     /// Returns how much a cache can hold without evicting, or `None` for a full replica.
-    pub(crate) fn lasting_bytes(&self) -> Result<Option<u64>, StoreError> {
+    pub(crate) fn lasting_bytes(&self) -> Result<Option<u64>> {
         let Some(budget) = &self.budget else { return Ok(None) };
         budget.fit_to_disk(&self.usage()?);
         Ok(Some(budget.low_watermark()))
@@ -123,7 +123,7 @@ impl LocalStore {
 
     /// Returns whether a write of `bytes` would use the share of the disk that a cache keeps free.
     /// See [`LocalStore::admit`] for `owed`.
-    pub(crate) fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool, StoreError> {
+    pub(crate) fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool> {
         let Some(budget) = &self.budget else { return Ok(false) };
         let owed = |capacity| owed.saturating_add(free_share(capacity));
         Ok(!self.take_credit(&budget.write_credit, bytes, owed)?)
@@ -155,7 +155,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// Same as [`LocalStore::sync`].
-    pub fn sync_kept(&self) -> Result<(), StoreError> {
+    pub fn sync_kept(&self) -> Result<()> {
         let Some(budget) = &self.budget else { return Ok(()) };
         // The count may be zero although blocks are pending: the thread that resets it syncs only up
         // to its own block.
@@ -174,14 +174,14 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Index`.
-    pub fn last_used(&self, root: &Cid) -> Result<Option<u64>, StoreError> {
+    pub fn last_used(&self, root: &Cid) -> Result<Option<u64>> {
         let Some(location) = self.find(root)? else { return Ok(None) };
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
         Ok(Some((location.segment.0 >> 1).max(read.unwrap_or(0))))
     }
 
     /// Returns the total size of all segments, as counted by [`LocalStore::usage`].
-    pub(super) fn used(&self) -> Result<u64, StoreError> {
+    pub(super) fn used(&self) -> Result<u64> {
         let known = *self.used.lock();
         known.map_or_else(|| self.usage().map(|usage| usage.used_bytes), Ok)
     }
@@ -190,7 +190,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Io`.
-    pub fn recount(&self) -> Result<(), StoreError> {
+    pub fn recount(&self) -> Result<()> {
         *self.used.lock() = None;
         self.usage().map(drop)
     }

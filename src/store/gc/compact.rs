@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::sweep::{CollectReport, PAGE_ROWS, SegmentUsage, punch_pages};
 use crate::runtime::failpoint;
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::index::Location;
 use crate::store::layout;
 use crate::store::layout::SegmentKind;
@@ -33,7 +33,7 @@ pub(super) fn compact(
     segment_usage: &HashMap<SegmentId, SegmentUsage>,
     live: &dyn Fn(&Cid) -> bool,
     report: &mut CollectReport,
-) -> Result<(), StoreError> {
+) -> Result<()> {
     let chosen = choose(store, files, busy, segment_usage)?;
     let mut locations: Vec<(Cid, Location)> = Vec::new();
     let mut after = None;
@@ -74,7 +74,7 @@ fn choose(
     files: &HashSet<SegmentId>,
     busy: &HashSet<SegmentId>,
     segment_usage: &HashMap<SegmentId, SegmentUsage>,
-) -> Result<HashSet<SegmentId>, StoreError> {
+) -> Result<HashSet<SegmentId>> {
     let mut found = Vec::new();
     for id in files.difference(busy) {
         let Some(usage) = segment_usage.get(id) else { continue };
@@ -105,11 +105,7 @@ fn choose(
 
 /// Punches out the gaps between `locations` and returns the bytes freed. An old flat segment never
 /// gains index entries, so the gaps stay unreferenced.
-fn trim(
-    store: &LocalStore,
-    id: SegmentId,
-    locations: &[(Cid, Location)],
-) -> Result<u64, StoreError> {
+fn trim(store: &LocalStore, id: SegmentId, locations: &[(Cid, Location)]) -> Result<u64> {
     let path = store.layout.file(id);
     let io = |e| StoreError::io(&path, e);
     let file = store.files.open_for_writing(id)?;
@@ -135,7 +131,7 @@ fn relocate(
     store: &LocalStore,
     locations: &[(Cid, Location)],
     live: &dyn Fn(&Cid) -> bool,
-) -> Result<u64, StoreError> {
+) -> Result<u64> {
     let mut moved = 0;
     let mut batch: Vec<Block> = Vec::new();
     let mut bytes = 0;

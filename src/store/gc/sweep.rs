@@ -16,7 +16,7 @@ use parking_lot::MutexGuard;
 
 use crate::runtime::failpoint;
 use crate::store::disk::DiskFile;
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::index::{IndexChange, Location};
 use crate::store::layout;
 use crate::store::layout::SegmentKind;
@@ -133,7 +133,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Index`.
-    pub fn unreferenced(&self, live: &dyn Fn(&Cid) -> bool) -> Result<(u64, u64), StoreError> {
+    pub fn unreferenced(&self, live: &dyn Fn(&Cid) -> bool) -> Result<(u64, u64)> {
         let (mut blocks, mut bytes, mut after) = (0, 0, None);
         loop {
             let page = self.index.page(after.as_ref(), PAGE_ROWS)?;
@@ -161,9 +161,9 @@ impl Collection<'_> {
     pub fn run(
         self,
         live: &dyn Fn(&Cid) -> bool,
-        named: &dyn Fn() -> Result<HashSet<SegmentId>, StoreError>,
-        persist: &mut dyn FnMut() -> Result<(), StoreError>,
-    ) -> Result<CollectReport, StoreError> {
+        named: &dyn Fn() -> Result<HashSet<SegmentId>>,
+        persist: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<CollectReport> {
         let store = self.store;
         let live = &|cid: &Cid| live(cid) || store.retained.contains(cid);
         let mut report = CollectReport::default();
@@ -245,7 +245,7 @@ impl Collection<'_> {
         candidates: &[(Cid, Location)],
         kept: &mut Vec<Location>,
         dead: &mut Vec<Location>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         let store = self.store;
         let recent = store.gate.write();
         if store.holds.load(Ordering::Acquire) > 0 {
@@ -270,11 +270,7 @@ impl Collection<'_> {
     }
 
     /// Punches dead ranges out of the remaining files, merging adjacent ranges into one call.
-    fn punch_dead(
-        &self,
-        dead: &mut Vec<Location>,
-        removed: &HashSet<SegmentId>,
-    ) -> Result<u64, StoreError> {
+    fn punch_dead(&self, dead: &mut Vec<Location>, removed: &HashSet<SegmentId>) -> Result<u64> {
         dead.retain(|location| !removed.contains(&location.segment));
         dead.sort_by_key(|location| (location.segment, location.offset));
         let mut freed = 0;
@@ -285,7 +281,7 @@ impl Collection<'_> {
         Ok(freed)
     }
 
-    fn punch(&self, locations: &[Location]) -> Result<u64, StoreError> {
+    fn punch(&self, locations: &[Location]) -> Result<u64> {
         let id = locations[0].segment;
         if self.store.is_passed_through(id) {
             return Ok(0);
@@ -310,7 +306,7 @@ impl Collection<'_> {
         Ok(before.allocated.saturating_sub(after.allocated))
     }
 
-    fn remove_file(&self, id: SegmentId) -> Result<u64, StoreError> {
+    fn remove_file(&self, id: SegmentId) -> Result<u64> {
         let store = self.store;
         let path = store.layout.file(id);
         let io = |e| StoreError::io(&path, e);
@@ -322,7 +318,7 @@ impl Collection<'_> {
     }
 
     /// Returns all segment files older than this pass.
-    fn old_files(&self) -> Result<HashSet<SegmentId>, StoreError> {
+    fn old_files(&self) -> Result<HashSet<SegmentId>> {
         let mut ids = HashSet::new();
         self.store.for_each_segment(&mut |id| {
             if id < self.newest {

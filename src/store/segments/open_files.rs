@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quick_cache::sync::Cache;
 
 use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::index::Location;
 use crate::store::layout::Layout;
 use crate::types::{Cid, SegmentId};
@@ -31,7 +31,7 @@ impl OpenSegments {
     }
 
     /// Returns whether the segment file exists and is long enough, without reading any data.
-    pub fn holds(&self, location: &Location) -> Result<bool, StoreError> {
+    pub fn holds(&self, location: &Location) -> Result<bool> {
         let Some(segment) = self.segment(location.segment)? else { return Ok(false) };
         let Some(end) = location.offset.checked_add(u64::from(location.len)) else {
             return Ok(false);
@@ -46,13 +46,7 @@ impl OpenSegments {
     }
 
     /// Fills `buf` from byte `at` of the block at `location`.
-    pub fn read(
-        &self,
-        cid: &Cid,
-        location: &Location,
-        at: u64,
-        buf: &mut [u8],
-    ) -> Result<(), StoreError> {
+    pub fn read(&self, cid: &Cid, location: &Location, at: u64, buf: &mut [u8]) -> Result<()> {
         let missing = || StoreError::SegmentMissing { cid: *cid, segment: location.segment };
         let segment = self.segment(location.segment)?.ok_or_else(missing)?;
         let got = segment.file.read_at(location.offset + at, buf);
@@ -61,7 +55,7 @@ impl OpenSegments {
     }
 
     /// Opens a writable handle, bypassing the cache.
-    pub fn open_for_writing(&self, id: SegmentId) -> Result<Arc<dyn DiskFile>, StoreError> {
+    pub fn open_for_writing(&self, id: SegmentId) -> Result<Arc<dyn DiskFile>> {
         let path = self.layout.file(id);
         self.disk.open(&path, OpenMode::ReadWrite).map_err(|e| StoreError::io(&path, e))
     }
@@ -70,7 +64,7 @@ impl OpenSegments {
         self.open.remove(&id);
     }
 
-    fn segment(&self, id: SegmentId) -> Result<Option<Arc<OpenSegment>>, StoreError> {
+    fn segment(&self, id: SegmentId) -> Result<Option<Arc<OpenSegment>>> {
         if let Some(segment) = self.open.get(&id) {
             return Ok(Some(segment));
         }

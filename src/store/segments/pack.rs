@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::runtime::failpoint;
 use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::index::{BlockIndex, IndexChange, Location};
 use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
@@ -158,11 +158,7 @@ impl PackWriter {
 
     /// Appends blocks without consulting the index. Blocks that are already pending are skipped
     /// unless `again` is set. Returns their locations and the ticket to sync.
-    pub fn append(
-        &self,
-        blocks: &[&Block],
-        again: bool,
-    ) -> Result<(Vec<Location>, u64), StoreError> {
+    pub fn append(&self, blocks: &[&Block], again: bool) -> Result<(Vec<Location>, u64)> {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);
         }
@@ -196,7 +192,7 @@ impl PackWriter {
         blocks: &[&Block],
         again: bool,
         locations: &mut Vec<Location>,
-    ) -> Result<usize, StoreError> {
+    ) -> Result<usize> {
         let mut pack = match state.open.take() {
             Some(pack) if pack.len < self.pack_bytes => pack,
             full => {
@@ -262,7 +258,7 @@ impl PackWriter {
 
     /// Appends `buf` and `rest`. On error the pack's length is unchanged, so the next append overwrites any
     /// partial write.
-    fn write(&self, pack: &mut OpenPack, buf: &[u8], rest: &[u8]) -> Result<(), StoreError> {
+    fn write(&self, pack: &mut OpenPack, buf: &[u8], rest: &[u8]) -> Result<()> {
         let middle = pack.len + buf.len() as u64;
         let end = middle + rest.len() as u64;
         if end > pack.reserved {
@@ -284,7 +280,7 @@ impl PackWriter {
         Ok(())
     }
 
-    fn begin(&self) -> Result<OpenPack, StoreError> {
+    fn begin(&self) -> Result<OpenPack> {
         let id = layout::new_id(SegmentKind::Pack);
         let path = self.layout.file(id);
         let file =
@@ -306,7 +302,7 @@ impl PackWriter {
     }
 
     /// Blocks until everything up to `ticket` is durable and indexed.
-    pub fn sync(&self, ticket: u64) -> Result<(), StoreError> {
+    pub fn sync(&self, ticket: u64) -> Result<()> {
         let mut state = self.state.lock();
         loop {
             if state.synced >= ticket {
@@ -328,7 +324,7 @@ impl PackWriter {
     }
 
     /// Syncs and indexes a group. The leader calls this without holding the lock.
-    fn commit(&self, group: &Group) -> Result<(), StoreError> {
+    fn commit(&self, group: &Group) -> Result<()> {
         for (path, file) in &group.files {
             file.sync_data().map_err(|e| self.poison(StoreError::io(path, e)))?;
             telemetry::metrics().store_syncs.inc();
@@ -352,7 +348,7 @@ impl PackWriter {
         error
     }
 
-    fn finish_group(&self, group: Group, result: &Result<(), StoreError>) {
+    fn finish_group(&self, group: Group, result: &Result<()>) {
         let mut state = self.state.lock();
         state.committing = false;
         state.sealing.clear();

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::runtime::failpoint;
 use crate::store::cache::read_cache::Trust;
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
 use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
@@ -35,7 +35,7 @@ impl LocalStore {
     /// # Errors
     /// `Poisoned`, `NoSpace`, `Index`, `Io`. The stagings are then unchanged, although in-memory
     /// ones may have been appended to the pack.
-    pub fn seal(&self, sealed: &mut [Item<'_>]) -> Result<(), StoreError> {
+    pub fn seal(&self, sealed: &mut [Item<'_>]) -> Result<()> {
         self.seal_with_checksums(sealed, &HashMap::new())
     }
 
@@ -44,7 +44,7 @@ impl LocalStore {
         &self,
         sealed: &mut [Item<'_>],
         checksums: &Checksums,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         self.check_poison()?;
         for (staging, leaves) in sealed.iter() {
             check_leaves(staging, leaves)?;
@@ -70,7 +70,7 @@ impl LocalStore {
         busy
     }
 
-    fn seal_all(&self, sealed: &mut [Item<'_>], checksums: &Checksums) -> Result<(), StoreError> {
+    fn seal_all(&self, sealed: &mut [Item<'_>], checksums: &Checksums) -> Result<()> {
         let mut ticket = None;
         // A file with no new blocks produces no segment.
         let mut flat = Vec::new();
@@ -94,7 +94,7 @@ impl LocalStore {
 
     /// Returns whether every leaf is already stored and was verified since the store was opened, as
     /// happens when an identical file was sealed before.
-    fn has_all(&self, leaves: &[SealedLeaf]) -> Result<bool, StoreError> {
+    fn has_all(&self, leaves: &[SealedLeaf]) -> Result<bool> {
         let recent = self.gate.read();
         for leaf in leaves {
             let location =
@@ -110,7 +110,7 @@ impl LocalStore {
 
     /// Syncs the files in parallel. A staging whose sync failed is poisoned, because the kernel
     /// reports lost data only once.
-    fn sync_files(&self, items: &mut [&mut Item<'_>]) -> Result<(), StoreError> {
+    fn sync_files(&self, items: &mut [&mut Item<'_>]) -> Result<()> {
         for item in items.iter() {
             item.0.check_poison()?;
         }
@@ -148,11 +148,7 @@ impl LocalStore {
     }
 
     /// Renames and indexes the files, undoing the renames on failure.
-    fn rename_and_index(
-        &self,
-        items: &mut [&mut Item<'_>],
-        checksums: &Checksums,
-    ) -> Result<(), StoreError> {
+    fn rename_and_index(&self, items: &mut [&mut Item<'_>], checksums: &Checksums) -> Result<()> {
         let mut renamed: Vec<(usize, PathBuf)> = Vec::new();
         let result =
             self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items, checksums));
@@ -180,7 +176,7 @@ impl LocalStore {
         &self,
         items: &mut [&mut Item<'_>],
         renamed: &mut Vec<(usize, PathBuf)>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let mut folders = BTreeSet::new();
         for (at, item) in items.iter_mut().enumerate() {
             let staging = &mut *item.0;
@@ -211,7 +207,7 @@ impl LocalStore {
         Ok(())
     }
 
-    fn index_all(&self, items: &[&mut Item<'_>], checksums: &Checksums) -> Result<(), StoreError> {
+    fn index_all(&self, items: &[&mut Item<'_>], checksums: &Checksums) -> Result<()> {
         let mut changes = Vec::new();
         let mut bytes = 0;
         let recent = self.gate.read();
@@ -250,7 +246,7 @@ fn location_of(staging: &Staging, leaf: &SealedLeaf) -> Location {
     Location { segment: staging.id, offset: leaf.offset, len: leaf.len }
 }
 
-fn check_leaves(staging: &Staging, leaves: &[SealedLeaf]) -> Result<(), StoreError> {
+fn check_leaves(staging: &Staging, leaves: &[SealedLeaf]) -> Result<()> {
     let inside = |leaf: &SealedLeaf| {
         leaf.offset.checked_add(leaf.len.into()).is_some_and(|end| end <= staging.len())
             && leaf.len as usize <= Block::MAX_LEN
@@ -262,7 +258,7 @@ fn check_leaves(staging: &Staging, leaves: &[SealedLeaf]) -> Result<(), StoreErr
     }
 }
 
-fn memory_blocks(staging: &Staging, leaves: &[SealedLeaf]) -> Result<Vec<Block>, StoreError> {
+fn memory_blocks(staging: &Staging, leaves: &[SealedLeaf]) -> Result<Vec<Block>> {
     let Body::Memory(bytes) = &staging.body else {
         return Err(StoreError::invalid(&staging.dir, "a leaf was sealed that was never written"));
     };

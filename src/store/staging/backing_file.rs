@@ -13,7 +13,7 @@ use super::page_map::PAGE;
 use super::record::APPEND_LEAVES;
 use crate::runtime::{failpoint, if_exists};
 use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::file_pool::system_disk;
 use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
@@ -46,7 +46,7 @@ impl Staging {
         sizes: (u64, u64, u64),
         pages: &[(u64, Vec<u8>)],
         options: StagingOptions,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self> {
         Self::adopt_on(system_disk(), dir, ino, sizes, pages, options)
     }
 
@@ -57,7 +57,7 @@ impl Staging {
         (size, base_size, original_size): (u64, u64, u64),
         pages: &[(u64, Vec<u8>)],
         options: StagingOptions,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self> {
         if let Some((_, row)) = pages.iter().find(|(leaf, _)| *leaf == Self::BYTES_LEAF) {
             let mut staging = Self::on(disk, dir, ino, 0, options);
             let bytes = staging.load_inline_row(row).filter(|bytes| *bytes == size);
@@ -103,12 +103,7 @@ impl Staging {
     }
 
     /// Adopts the file at `path`, or a copy if the file is sealed or has another link.
-    fn adopt_file(
-        &mut self,
-        id: SegmentId,
-        path: PathBuf,
-        pages: &[(u64, Vec<u8>)],
-    ) -> Result<(), StoreError> {
+    fn adopt_file(&mut self, id: SegmentId, path: PathBuf, pages: &[(u64, Vec<u8>)]) -> Result<()> {
         let sealed = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
         let (found, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
             Ok(file) => (path, file),
@@ -130,7 +125,7 @@ impl Staging {
     }
 
     /// Switches to a copy of `from` under a new id, because segments are immutable.
-    fn copy_into_own(&mut self, from: &dyn DiskFile) -> Result<(), StoreError> {
+    fn copy_into_own(&mut self, from: &dyn DiskFile) -> Result<()> {
         self.id = layout::new_id(SegmentKind::Flat);
         let path = self.own_path();
         let file = create(self.disk.as_ref(), &path)?;
@@ -145,7 +140,7 @@ impl Staging {
 
     /// Copies a sealed file before it is modified. Sealing hands the file to the store, even if the
     /// commit fails afterwards.
-    pub(super) fn copy_if_sealed(&mut self) -> Result<(), StoreError> {
+    pub(super) fn copy_if_sealed(&mut self) -> Result<()> {
         if self.sealed
             && let Body::File { file, .. } = &self.body
         {
@@ -158,7 +153,7 @@ impl Staging {
 
     /// Switches to a new file on truncation to zero. The recorded file is left intact, so a crash
     /// recovers the old data and never a mix of old and new.
-    pub(super) fn restart_empty(&mut self) -> Result<(), StoreError> {
+    pub(super) fn restart_empty(&mut self) -> Result<()> {
         self.release()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
@@ -169,7 +164,7 @@ impl Staging {
         Ok(())
     }
 
-    fn truncate_to_record(&mut self, size: u64) -> Result<(), StoreError> {
+    fn truncate_to_record(&mut self, size: u64) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let found = file.stat().map_err(|e| StoreError::io(path, e))?.len;
         if found > size {
@@ -192,7 +187,7 @@ impl Staging {
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
-    pub fn spill(&mut self) -> Result<(), StoreError> {
+    pub fn spill(&mut self) -> Result<()> {
         let bytes = match &self.body {
             Body::File { .. } => return Ok(()),
             Body::Memory(bytes) => bytes.as_slice(),
@@ -223,7 +218,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Poisoned`, `NoSpace`, `Io`.
-    pub fn sync(&mut self) -> Result<(), StoreError> {
+    pub fn sync(&mut self) -> Result<()> {
         self.check_poison()?;
         self.spill()?;
         self.sync_bytes()?;
@@ -243,7 +238,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Poisoned`, `NoSpace`, `Io`, as for [`Staging::sync`].
-    pub fn sync_bytes(&mut self) -> Result<(), StoreError> {
+    pub fn sync_bytes(&mut self) -> Result<()> {
         self.check_poison()?;
         match &self.body {
             Body::File { path, file } if !self.synced => {
@@ -261,7 +256,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Poisoned` after a failed sync, which leaves the file's contents unknown.
-    pub fn check_poison(&self) -> Result<(), StoreError> {
+    pub fn check_poison(&self) -> Result<()> {
         let lost = matches!(&self.body, Body::File { file, .. } if file.is_lost());
         if self.poisoned || lost { Err(StoreError::Poisoned) } else { Ok(()) }
     }
@@ -302,10 +297,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`.
-    pub fn give_back(
-        &self,
-        data: impl Iterator<Item = Range<u64>> + Clone,
-    ) -> Result<(), StoreError> {
+    pub fn give_back(&self, data: impl Iterator<Item = Range<u64>> + Clone) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let io = |e| StoreError::io(path, e);
         let allocated = file.stat().map_err(io)?.allocated;
@@ -328,7 +320,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`.
-    pub fn discard_unless_sealed(self) -> Result<(), StoreError> {
+    pub fn discard_unless_sealed(self) -> Result<()> {
         self.discard()
     }
 
@@ -338,11 +330,11 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`.
-    pub fn discard(self) -> Result<(), StoreError> {
+    pub fn discard(self) -> Result<()> {
         self.release()
     }
 
-    pub(super) fn release(&self) -> Result<(), StoreError> {
+    pub(super) fn release(&self) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         if self.sealed {
             return Ok(());
@@ -367,11 +359,7 @@ impl Staging {
     }
 
     /// Prepares the body for writes up to `end`: in memory if small enough, otherwise in a file.
-    pub(super) fn materialize(
-        &mut self,
-        end: u64,
-        base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    pub(super) fn materialize(&mut self, end: u64, base: &dyn BaseReader) -> Result<()> {
         self.copy_if_sealed()?;
         let small = end.max(self.len) <= self.options.memory_limit;
         match &self.body {
@@ -388,7 +376,7 @@ impl Staging {
 
     /// Writes to the file without marking pages valid. A failed write is truncated back to the
     /// staged length, because the excess would become visible later.
-    pub(super) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
+    pub(super) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<()> {
         let Body::File { path, file } = &self.body else {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
@@ -420,7 +408,7 @@ fn header_of(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
 }
 
 /// Finds the file of a record that has no header. Fails unless the inode has exactly one.
-fn only_file_of(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId, StoreError> {
+fn only_file_of(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId> {
     let names = disk.list(dir).map_err(|e| StoreError::io(dir, e))?;
     let mut of_ino = names
         .iter()

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 
 /// Reads the committed content under a staging overlay. Bytes past its end read as 0.
 pub trait BaseReader {
@@ -10,13 +10,13 @@ pub trait BaseReader {
     ///
     /// # Errors
     /// Fails if no replica can supply the data.
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), StoreError>;
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<()>;
 
     /// Returns the offset of the next known data (or hole) at or after `offset`, if any.
     ///
     /// # Errors
     /// Fails if the DAG's interior nodes cannot be loaded.
-    fn seek(&self, offset: u64, hole: bool) -> Result<Option<u64>, StoreError> {
+    fn seek(&self, offset: u64, hole: bool) -> Result<Option<u64>> {
         Ok((!hole).then_some(offset))
     }
 }
@@ -25,7 +25,7 @@ pub trait BaseReader {
 pub(super) struct NoBase;
 
 impl BaseReader for NoBase {
-    fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), StoreError> {
+    fn read_at(&self, _: u64, _: &mut [u8]) -> Result<()> {
         Err(StoreError::invalid(Path::new("staging"), "a leaf is read before it is complete"))
     }
 }

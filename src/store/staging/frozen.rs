@@ -15,7 +15,7 @@ use super::base::BaseReader;
 use super::overlay::{Body, StagedLeaves, Staging};
 use super::page_map::{PAGE, PageMap};
 use crate::store::disk::{Disk, DiskFile, FileStat, OpenMode};
-use crate::store::error::StoreError;
+use crate::store::error::Result;
 use crate::store::layout::{self, SegmentKind};
 use crate::types::SegmentId;
 
@@ -43,12 +43,12 @@ impl FrozenStaging {
         self.0.generation(leaf)
     }
 
-    pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves, StoreError> {
+    pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
         self.0.check_poison()?;
         self.0.leaves_to_commit(all)
     }
 
-    pub fn read_leaf(&self, leaf: u64, base: &dyn BaseReader) -> Result<Vec<u8>, StoreError> {
+    pub fn read_leaf(&self, leaf: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
         let size = self.0.options.leaf_size;
         let mut bytes = vec![0; self.0.len.saturating_sub(leaf * size).min(size) as usize];
         self.0.read_at(leaf * size, &mut bytes, base)?;
@@ -57,7 +57,7 @@ impl FrozenStaging {
 
     /// Fails if the bytes that were read may differ from those written; see
     /// [`Staging::sync_bytes`].
-    pub fn confirm(mut self) -> Result<(), StoreError> {
+    pub fn confirm(mut self) -> Result<()> {
         self.0.sync_bytes()
     }
 }
@@ -315,7 +315,7 @@ mod tests {
     struct Base(Vec<u8>);
 
     impl BaseReader for Base {
-        fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), StoreError> {
+        fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<()> {
             buf.copy_from_slice(&self.0[offset as usize..][..buf.len()]);
             Ok(())
         }

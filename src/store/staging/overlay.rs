@@ -13,7 +13,7 @@ use super::record::Record;
 use super::retired::RetiredFiles;
 use crate::runtime::buffers;
 use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::StoreError;
+use crate::store::error::{Result, StoreError};
 use crate::store::file_pool::system_disk;
 use crate::store::layout;
 use crate::store::layout::SegmentKind;
@@ -254,12 +254,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the base or the staging file cannot be read.
-    pub fn read_at(
-        &self,
-        offset: u64,
-        buf: &mut [u8],
-        base: &dyn BaseReader,
-    ) -> Result<usize, StoreError> {
+    pub fn read_at(&self, offset: u64, buf: &mut [u8], base: &dyn BaseReader) -> Result<usize> {
         let count = self.len.saturating_sub(offset).min(buf.len() as u64);
         let buf = &mut buf[..count as usize];
         match &self.body {
@@ -292,12 +287,7 @@ impl Staging {
     /// `NoSpace`, `TooLarge`, `Io`, or an error from the base, which is read to fill partially
     /// written pages. After an error, part of the range may be written, but the length is
     /// unchanged.
-    pub fn write_at(
-        &mut self,
-        offset: u64,
-        data: &[u8],
-        base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    pub fn write_at(&mut self, offset: u64, data: &[u8], base: &dyn BaseReader) -> Result<()> {
         if data.is_empty() {
             return Ok(());
         }
@@ -322,11 +312,11 @@ impl Staging {
     ///
     /// # Errors
     /// `NoSpace`, `TooLarge`, `Io`.
-    pub fn set_len(&mut self, len: u64, _base: &dyn BaseReader) -> Result<(), StoreError> {
+    pub fn set_len(&mut self, len: u64, _base: &dyn BaseReader) -> Result<()> {
         self.resize(len)
     }
 
-    pub(crate) fn resize(&mut self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn resize(&mut self, len: u64) -> Result<()> {
         Self::end_of(len, 0)?;
         if len == self.len {
             return Ok(());
@@ -371,7 +361,7 @@ impl Staging {
         range: Range<u64>,
         keep_size: bool,
         base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let end = Self::end_of(range.start, range.end.saturating_sub(range.start))?;
         if end > self.len && !keep_size {
             self.resize(end)?;
@@ -409,7 +399,7 @@ impl Staging {
         range: Range<u64>,
         keep_size: bool,
         _base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let end = Self::end_of(range.start, range.end.saturating_sub(range.start))?;
         if range.is_empty() {
             return Ok(());
@@ -432,12 +422,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`, or an error from the base.
-    pub fn seek(
-        &self,
-        offset: u64,
-        hole: bool,
-        base: &dyn BaseReader,
-    ) -> Result<Option<u64>, StoreError> {
+    pub fn seek(&self, offset: u64, hole: bool, base: &dyn BaseReader) -> Result<Option<u64>> {
         let mut at = offset;
         while at < self.len {
             let (own, stop) = self.run(at, self.len);
@@ -460,7 +445,7 @@ impl Staging {
     }
 
     /// Seeks within the body, ignoring the base.
-    fn seek_own(&self, at: u64, hole: bool) -> Result<Option<u64>, StoreError> {
+    fn seek_own(&self, at: u64, hole: bool) -> Result<Option<u64>> {
         match &self.body {
             Body::File { path, file } => file.seek(at, hole).map_err(|e| StoreError::io(path, e)),
             // Nothing was written, so everything after the base is a hole.
@@ -474,7 +459,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`.
-    pub fn data_bytes(&self, base_holes: u64) -> Result<u64, StoreError> {
+    pub fn data_bytes(&self, base_holes: u64) -> Result<u64> {
         let below = self.base_size.saturating_sub(base_holes);
         let own = match &self.body {
             Body::Nothing => 0,
@@ -519,7 +504,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`.
-    pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves, StoreError> {
+    pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
         let size = self.options.leaf_size;
         let mut found = StagedLeaves::default();
         let whole = std::iter::once(0..self.len.div_ceil(size));
@@ -546,7 +531,7 @@ impl Staging {
     }
 
     /// Returns the first offset in `from..end` that may hold data. The base counts as data.
-    fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>, StoreError> {
+    fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>> {
         let mut at = from;
         while at < end {
             let (own, stop) = self.run(at, end);
@@ -566,7 +551,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the base cannot be read or the staging file cannot be written.
-    pub fn complete_leaf(&mut self, leaf: u64, base: &dyn BaseReader) -> Result<(), StoreError> {
+    pub fn complete_leaf(&mut self, leaf: u64, base: &dyn BaseReader) -> Result<()> {
         let Some(range) = self.leaf_range(leaf) else { return Ok(()) };
         let mut at = range.start;
         while at < range.end {
@@ -591,7 +576,7 @@ impl Staging {
     ///
     /// # Errors
     /// `Io`, including when the leaf still depends on the base.
-    pub fn read_leaf(&self, leaf: u64, buffer: &mut Vec<u8>) -> Result<(), StoreError> {
+    pub fn read_leaf(&self, leaf: u64, buffer: &mut Vec<u8>) -> Result<()> {
         let range = self.leaf_range(leaf).unwrap_or(0..0);
         buffer.resize((range.end - range.start) as usize, 0);
         self.read_at(range.start, buffer, &NoBase).map(drop)
@@ -644,7 +629,7 @@ impl Staging {
         offset: u64,
         buf: &mut [u8],
         base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let visible = self.base_size.saturating_sub(offset).min(buf.len() as u64) as usize;
         if visible > 0 {
             base.read_at(offset, &mut buf[..visible])?;
@@ -655,11 +640,7 @@ impl Staging {
 
     /// Fills the unwritten parts of the first and last page of `written` from the base, so that
     /// both pages can be marked valid.
-    fn complete_edges(
-        &mut self,
-        written: Range<u64>,
-        base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    fn complete_edges(&mut self, written: Range<u64>, base: &dyn BaseReader) -> Result<()> {
         let first = written.start / PAGE;
         let last = (written.end - 1) / PAGE;
         self.complete_edge(first, &written, base)?;
@@ -671,7 +652,7 @@ impl Staging {
         page: u64,
         written: &Range<u64>,
         base: &dyn BaseReader,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let start = page * PAGE;
         let end = (start + PAGE).min(self.base_size);
         if start >= end || self.valid.is_set(page) {
@@ -699,7 +680,7 @@ impl Staging {
         self.generations.touch(start.min(end - 1) / size, (end - 1) / size);
     }
 
-    fn end_of(offset: u64, len: u64) -> Result<u64, StoreError> {
+    fn end_of(offset: u64, len: u64) -> Result<u64> {
         offset.checked_add(len).filter(|end| *end <= Self::MAX_LEN).ok_or(StoreError::TooLarge)
     }
 }
@@ -717,6 +698,6 @@ impl fmt::Debug for Staging {
 }
 
 /// Creates a new file, open for reading and writing.
-pub(crate) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
+pub(crate) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>> {
     disk.open(path, OpenMode::CreateNew).map_err(|e| StoreError::io(path, e))
 }

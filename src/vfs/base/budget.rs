@@ -8,7 +8,7 @@ use crate::runtime::{Held, Spool};
 use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
 use crate::types::Ino;
 use crate::types::macros::component;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::node::{Node, NodeState, NodeTable};
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -74,7 +74,7 @@ impl DirtyBudget {
         }
     }
 
-    pub fn admit(&self, cost: u64) -> Result<(), VfsError> {
+    pub fn admit(&self, cost: u64) -> Result<()> {
         Ok(self.store.admit(cost, self.owed_bytes())?)
     }
 
@@ -89,20 +89,14 @@ impl DirtyBudget {
     }
 
     /// Charges quotas for a file that is, or is about to be, `len` bytes long.
-    pub fn count_growth(
-        &self,
-        ino: Ino,
-        state: &NodeState,
-        len: u64,
-        forced: bool,
-    ) -> Result<(), VfsError> {
+    pub fn count_growth(&self, ino: Ino, state: &NodeState, len: u64, forced: bool) -> Result<()> {
         // The staging itself rejects a length above its maximum.
         let growth = len.min(Staging::MAX_LEN).cast_signed() - state.stored_size.cast_signed();
         Ok(self.namespace.stage_growth(ino, growth, forced)?)
     }
 
     /// Buffers the data of a write that has to wait, in memory or on disk.
-    pub fn buffer_write(&self, bytes: &[u8]) -> Result<Held, VfsError> {
+    pub fn buffer_write(&self, bytes: &[u8]) -> Result<Held> {
         if let Some(held) = self.spool.in_memory(bytes) {
             return Ok(held);
         }

@@ -11,7 +11,7 @@ use crate::types::{Ino, printable_path};
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::node::{Node, NodeState, NodeTable};
 use crate::vfs::shared::Shared;
 
@@ -66,7 +66,7 @@ impl Inodes {
         }
     }
 
-    pub fn node(&self, ino: Ino) -> Result<Arc<Node>, VfsError> {
+    pub fn node(&self, ino: Ino) -> Result<Arc<Node>> {
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node);
         }
@@ -82,7 +82,7 @@ impl Inodes {
     }
 
     /// Returns the inode record as readers see it, including uncommitted writes.
-    pub fn record(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+    pub fn record(&self, ino: Ino) -> Result<InodeRecord> {
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node.row());
         }
@@ -98,7 +98,7 @@ impl Inodes {
     /// Refreshes the caches and in-memory state of inodes whose records changed in the engine. Each
     /// record is read under the state lock, so a concurrent commit is either included in it or runs
     /// afterwards.
-    pub fn reload(&self, inos: &[Ino]) -> Result<(), VfsError> {
+    pub fn reload(&self, inos: &[Ino]) -> Result<()> {
         for ino in inos {
             self.inode_cache.invalidate(*ino);
             if let Some(node) = self.nodes.get(*ino) {
@@ -119,7 +119,7 @@ impl Inodes {
     }
 
     /// Invalidates the CIDs of a directory and its ancestors.
-    pub fn invalidate_directory_cids(&self, directory: Ino) -> Result<(), VfsError> {
+    pub fn invalidate_directory_cids(&self, directory: Ino) -> Result<()> {
         self.directory_cids.invalidate_path(directory, |at| Ok(self.record(at)?.parent))
     }
 
@@ -130,7 +130,7 @@ impl Inodes {
     }
 
     /// Invalidates the CIDs of all directories that contain a file whose content changed.
-    pub fn content_changed(&self, ino: Ino) -> Result<(), VfsError> {
+    pub fn content_changed(&self, ino: Ino) -> Result<()> {
         if self.directory_cids.note_change() {
             for parent in self.namespace.parents(ino)? {
                 self.invalidate_directory_cids(parent)?;
@@ -139,7 +139,7 @@ impl Inodes {
         Ok(())
     }
 
-    pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
+    pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord)> {
         let record = self.record(ino)?;
         if record.nlink == 0 {
             return Err(MetadataError::NotFound.into());
@@ -147,7 +147,7 @@ impl Inodes {
         Ok((ino, record))
     }
 
-    pub fn flags(&self, ino: Ino) -> Result<InodeFlags, VfsError> {
+    pub fn flags(&self, ino: Ino) -> Result<InodeFlags> {
         if !self.record(ino)?.has_xattrs {
             return Ok(InodeFlags::default());
         }
@@ -155,11 +155,7 @@ impl Inodes {
     }
 
     /// [`Self::flags`] for the write path, which reads the attribute only once.
-    pub fn flags_of_locked(
-        &self,
-        node: &Node,
-        state: &mut NodeState,
-    ) -> Result<InodeFlags, VfsError> {
+    pub fn flags_of_locked(&self, node: &Node, state: &mut NodeState) -> Result<InodeFlags> {
         if state.record.has_xattrs && state.flags.is_none() {
             state.flags = Some(self.namespace.tree.flags(node.ino)?);
         }
@@ -167,7 +163,7 @@ impl Inodes {
     }
 
     /// Drops the cached attributes of an inode whose row was changed directly.
-    pub fn invalidate_attributes(&self, ino: Ino) -> Result<(), VfsError> {
+    pub fn invalidate_attributes(&self, ino: Ino) -> Result<()> {
         self.reload(&[ino])?;
         self.kernel.invalidate_attributes(ino);
         Ok(())

@@ -12,7 +12,7 @@ use crate::replication::Replicator;
 use crate::types::macros::component;
 use crate::types::{Ino, Name};
 use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::node::{Node, NodeState, NodeTable};
 use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
 use crate::vfs::shared::Shared;
@@ -50,10 +50,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
-    pub fn read_node<'n>(
-        &self,
-        node: &'n Node,
-    ) -> Result<RwLockReadGuard<'n, NodeState>, VfsError> {
+    pub fn read_node<'n>(&self, node: &'n Node) -> Result<RwLockReadGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         Ok(node.state.read())
     }
@@ -62,10 +59,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
-    pub fn write_node<'n>(
-        &self,
-        node: &'n Node,
-    ) -> Result<RwLockWriteGuard<'n, NodeState>, VfsError> {
+    pub fn write_node<'n>(&self, node: &'n Node) -> Result<RwLockWriteGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         let mut state = node.state.write();
         self.captures.before_change(node.ino, &mut state);
@@ -78,7 +72,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
-    pub fn refuse_busy(&self, ino: Ino) -> Result<(), VfsError> {
+    pub fn refuse_busy(&self, ino: Ino) -> Result<()> {
         self.nodes.get(ino).map_or(Ok(()), |node| self.refuse_if_busy(&node))
     }
 
@@ -87,7 +81,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
-    pub fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+    pub fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<()> {
         // Usually no file is busy, and the lookup can be skipped.
         if !self.has_busy_files() || !can_defer() {
             return Ok(());
@@ -108,7 +102,7 @@ impl FileLocks {
         self.busy_nodes.fetch_sub(1, Ordering::Release);
     }
 
-    fn refuse_if_busy(&self, node: &Node) -> Result<(), VfsError> {
+    fn refuse_if_busy(&self, node: &Node) -> Result<()> {
         if !node.is_busy() || !can_defer() {
             return Ok(());
         }
@@ -122,7 +116,7 @@ impl FileLocks {
 
     /// Waits briefly for the next commit or update. Inside `DemandFetch::with_fetched`, aborts the
     /// work until then.
-    pub fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<(), VfsError> {
+    pub fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<()> {
         if !can_defer() {
             // The caller checks again in any case.
             drop(self.replicator.bridge().wait(COMMIT_POLL, ended.changed()));

@@ -22,7 +22,7 @@ use crate::replication::{
 };
 use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino};
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::Node;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -54,7 +54,7 @@ struct Walk<'v> {
 }
 
 impl Walk<'_> {
-    fn content(&mut self, root: Cid, numbers: Vec<u32>) -> Result<(), VfsError> {
+    fn content(&mut self, root: Cid, numbers: Vec<u32>) -> Result<()> {
         if let Some(known) = self.batch.get_mut(&root) {
             merge_policies(&mut known.numbers, &numbers);
             return Ok(());
@@ -66,7 +66,7 @@ impl Walk<'_> {
         if self.batch.len() == BATCH_CONTENTS { self.write() } else { Ok(()) }
     }
 
-    fn write(&mut self) -> Result<(), VfsError> {
+    fn write(&mut self) -> Result<()> {
         if self.policies.policy_walker.is_stopped() {
             return Err(Errno::SHUTDOWN.into());
         }
@@ -99,7 +99,7 @@ component! {
 
 impl Policies {
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
-    pub fn start_walks(self: &Arc<Self>) -> Result<(), VfsError> {
+    pub fn start_walks(self: &Arc<Self>) -> Result<()> {
         let due = !self.namespace.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
         let started = self.policy_walker.start(due, move || Some(weak.upgrade()?.walk_due()));
@@ -133,13 +133,13 @@ impl Policies {
 
     /// Returns the effective policy of an inode: the volume's, overridden by the rule of each
     /// ancestor and then by its own.
-    pub fn policy_of(&self, ino: Ino) -> Result<Policy, VfsError> {
+    pub fn policy_of(&self, ino: Ino) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
         self.policy_below((ino != Ino::ROOT).then_some(inode.parent), &inode.policy)
     }
 
     /// Returns the policy of an inode in `directory` whose own rule is `text`.
-    fn policy_below(&self, directory: Option<Ino>, text: &str) -> Result<Policy, VfsError> {
+    fn policy_below(&self, directory: Option<Ino>, text: &str) -> Result<Policy> {
         let rules = self.rules(directory, text)?;
         let base = self.policy.read().clone();
         if rules.is_empty() {
@@ -150,29 +150,26 @@ impl Policies {
 
     /// Returns the policy of a file whose state the caller has locked. Its ancestors must not be
     /// locked.
-    pub fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy, VfsError> {
+    pub fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy> {
         self.policy_below(Some(record.parent), &record.policy)
     }
 
     /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
     /// is set on.
-    pub fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>, VfsError> {
+    pub fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>> {
         Self::rules_by(ino, |at| self.inodes.record(at))
     }
 
     /// Like `rules_at`, but bypasses the caches. A walk can start before the caches see a new rule,
     /// and would then complete its request using the old one.
-    fn rules_stored(&self, ino: Ino) -> Result<Vec<String>, VfsError> {
+    fn rules_stored(&self, ino: Ino) -> Result<Vec<String>> {
         match Self::rules_by(ino, |at| Ok(self.namespace.inode(at)?)) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(Vec::new()),
             rules => Ok(rules?.into_iter().map(|(_, rule)| rule).collect()),
         }
     }
 
-    fn rules_by(
-        ino: Ino,
-        load: impl Fn(Ino) -> Result<InodeRecord, VfsError>,
-    ) -> Result<Vec<(Ino, String)>, VfsError> {
+    fn rules_by(ino: Ino, load: impl Fn(Ino) -> Result<InodeRecord>) -> Result<Vec<(Ino, String)>> {
         let mut rules = Vec::new();
         let mut next = Some(ino);
         while let Some(at) = next {
@@ -191,7 +188,7 @@ impl Policies {
         Ok(rules)
     }
 
-    fn rules(&self, directory: Option<Ino>, text: &str) -> Result<Vec<String>, VfsError> {
+    fn rules(&self, directory: Option<Ino>, text: &str) -> Result<Vec<String>> {
         let above = match directory {
             Some(at) => match self.rules_at(at) {
                 Err(VfsError::Metadata(MetadataError::NotFound)) => Vec::new(),
@@ -211,7 +208,7 @@ impl Policies {
     }
 
     /// Returns the policy number for `rules`, or 0 (the volume's policy) if all numbers are in use.
-    pub fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32, VfsError> {
+    pub fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32> {
         match self.replicator.policy_number(&expression(mount, rules)) {
             Err(error @ ReplicationError::TooManyPolicies(_)) => {
                 tracing::warn!(%error, "too many policies; falling back to the volume's policy");
@@ -222,7 +219,7 @@ impl Policies {
     }
 
     /// Returns the policy numbers of a file, one for each directory that links to it.
-    pub fn policy_numbers(&self, ino: Ino, record: &InodeRecord) -> Result<Vec<u32>, VfsError> {
+    pub fn policy_numbers(&self, ino: Ino, record: &InodeRecord) -> Result<Vec<u32>> {
         if self.options.mount_rule.is_empty() && !self.has_rules() {
             return Ok(Vec::new());
         }
@@ -235,7 +232,7 @@ impl Policies {
         view: &TreeView<'_>,
         ino: Ino,
         record: &InodeRecord,
-    ) -> Result<Vec<u32>, VfsError> {
+    ) -> Result<Vec<u32>> {
         if self.options.mount_rule.is_empty() && !self.has_rules() {
             return Ok(Vec::new());
         }
@@ -249,13 +246,13 @@ impl Policies {
         }
     }
 
-    fn rules_in(view: &TreeView<'_>, ino: Ino) -> Result<Vec<String>, VfsError> {
+    fn rules_in(view: &TreeView<'_>, ino: Ino) -> Result<Vec<String>> {
         let load = |at| Ok(view.find_inode(at)?.ok_or(MetadataError::NotFound)?);
         Ok(Self::rules_by(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
     }
 
     /// Returns the policy that the rules in `view` give an inode.
-    pub fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy, VfsError> {
+    pub fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy> {
         let base = self.policy.read().clone();
         Ok(self.replicator.policies().resolve(&base, &Self::rules_in(view, ino)?).policy)
     }
@@ -267,7 +264,7 @@ impl Policies {
         saved: &Policy,
         directory: Ino,
         own: &str,
-    ) -> Result<Option<String>, VfsError> {
+    ) -> Result<Option<String>> {
         let base = self.policy.read().parts();
         let inherited = self.policy_of(directory)?;
         let with_own = self.policy_below(Some(directory), own)?;
@@ -295,8 +292,8 @@ impl Policies {
         &self,
         ino: Ino,
         record: &InodeRecord,
-        above: impl Fn(Ino) -> Result<Vec<String>, VfsError>,
-    ) -> Result<Vec<u32>, VfsError> {
+        above: impl Fn(Ino) -> Result<Vec<String>>,
+    ) -> Result<Vec<u32>> {
         let parents = match record.nlink {
             links if links <= 1 || record.kind == FileKind::Directory => vec![record.parent],
             _ => self.namespace.parents(ino)?,
@@ -318,7 +315,7 @@ impl Policies {
     }
 
     /// Returns whether a move between these directories changes the rules that apply.
-    pub fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool, VfsError> {
+    pub fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool> {
         Ok(from != to
             && self.has_rules()
             && self.rules(Some(from), "")? != self.rules(Some(to), "")?)
@@ -331,7 +328,7 @@ impl Policies {
         inos: &[Ino],
         dirs: (Ino, Ino),
         due: bool,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         // The walk for a rule that was set concurrently may have missed these inodes.
         if !due {
             if !self.have_different_rules(dirs.0, dirs.1)? {
@@ -346,7 +343,7 @@ impl Policies {
         Ok(())
     }
 
-    pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy, VfsError> {
+    pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
         let inherited = self.policy_below((ino != Ino::ROOT).then_some(inode.parent), "")?;
         let base = self.policy.read().clone();
@@ -356,14 +353,14 @@ impl Policies {
 
     /// Sets an inode's rule, which overrides its inherited policy. An empty rule restores
     /// inheritance. Existing pins are updated in the background.
-    pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
+    pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<()> {
         self.set_rule(ino, rule)?;
         self.policy_walker.wake();
         self.replicator.events().emit(EventKind::PolicySet, &self.inodes.event_subject(ino), rule);
         Ok(())
     }
 
-    pub fn set_rule(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
+    pub fn set_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.check_rule(ino, rule)?;
         let rule = &canonical_rule(rule);
@@ -381,7 +378,7 @@ impl Policies {
     /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
     /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
     /// has a rule (`ruled`).
-    pub fn converge_recovered(&self, ruled: bool) -> Result<(), VfsError> {
+    pub fn converge_recovered(&self, ruled: bool) -> Result<()> {
         if ruled {
             self.walk_due()?;
         }
@@ -394,7 +391,7 @@ impl Policies {
         Ok(())
     }
 
-    fn walk_due(&self) -> Result<(), VfsError> {
+    fn walk_due(&self) -> Result<()> {
         let _exclusive = self.policy_walker.lock_walks();
         loop {
             let due = self.namespace.walks_due()?;
@@ -408,7 +405,7 @@ impl Policies {
         self.find_undefined_policies()
     }
 
-    fn find_undefined_policies(&self) -> Result<(), VfsError> {
+    fn find_undefined_policies(&self) -> Result<()> {
         let candidates = self.replicator.policies().undefined();
         let mut used = BTreeSet::new();
         if !candidates.is_empty() {
@@ -432,7 +429,7 @@ impl Policies {
     /// Assigns each pin under `top` the policies of the files that use it, and queues missing
     /// replicas. A pin that is also used outside `top` keeps its existing policies; a walk from the
     /// root recomputes them all.
-    pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
+    pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
         let due = self.namespace.walks_due()?;
         let token = due.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
         let whole = top == Ino::ROOT;
@@ -460,7 +457,7 @@ impl Policies {
         walk: &mut Walk<'_>,
         top: Ino,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let mut stack = vec![(top, Arc::new(self.rules_stored(top)?))];
         while let Some((directory, rules)) = stack.pop() {
             let mut after = 0;
@@ -504,7 +501,7 @@ impl Policies {
         ino: Ino,
         inode: &InodeRecord,
         rules: Option<&Arc<Vec<String>>>,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let Some(root) = inode.content else { return Ok(()) };
         let numbers = match rules.filter(|_| inode.nlink <= 1 || inode.kind == FileKind::Directory)
         {
@@ -537,7 +534,7 @@ impl Policies {
         self.policy_walker.wake();
     }
 
-    pub fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<(), VfsError> {
+    pub fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<()> {
         let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
         // C programs often count the terminator, and a value read from a file may have a BOM.
         let text = text.trim_matches(['\0', '\u{feff}']).trim();

@@ -23,7 +23,7 @@ use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::node::NodeTable;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -76,7 +76,7 @@ component! {
 impl PointMaker {
     /// Creates a restore point that has every change that ended before the call, and makes it
     /// durable locally.
-    pub fn create(&self, kind: PointKind<'_>) -> Result<RestorePoint, VfsError> {
+    pub fn create(&self, kind: PointKind<'_>) -> Result<RestorePoint> {
         if self.options.read_only {
             return Err(rustix::io::Errno::ROFS.into());
         }
@@ -89,7 +89,7 @@ impl PointMaker {
     }
 
     /// Returns the [`RestorePoint::state`] of the newest point, if nothing has changed since.
-    pub fn unchanged_state(&self) -> Result<Option<u64>, VfsError> {
+    pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
         let is_written = state.writes != self.bursts.writes();
@@ -97,7 +97,7 @@ impl PointMaker {
     }
 
     /// Completes the point that a request has begun, if any.
-    pub fn finish(&self) -> Result<(), VfsError> {
+    pub fn finish(&self) -> Result<()> {
         self.finish_begun(&mut self.point.lock())
     }
 
@@ -142,7 +142,7 @@ impl PointMaker {
 
     /// Only one point can be in progress. Unless the previous one is quickly finished, it has to
     /// serve for this burst too.
-    fn begin_point_before_burst(&self, sign: BurstSign) -> Result<(), VfsError> {
+    fn begin_point_before_burst(&self, sign: BurstSign) -> Result<()> {
         let bursts = &self.bursts;
         let point = &self.point;
         if !bursts.has_permit(sign) {
@@ -166,7 +166,7 @@ impl PointMaker {
         Ok(())
     }
 
-    fn begin_point(&self, kind: PointKind<'_>) -> Result<BegunPoint, VfsError> {
+    fn begin_point(&self, kind: PointKind<'_>) -> Result<BegunPoint> {
         let hold = self.store.hold();
         let writes = self.bursts.writes();
         let capture = Capture::new(&self.captures);
@@ -175,7 +175,7 @@ impl PointMaker {
         Ok(BegunPoint { point, capture, writes, hold })
     }
 
-    fn finish_begun(&self, state: &mut PointState) -> Result<(), VfsError> {
+    fn finish_begun(&self, state: &mut PointState) -> Result<()> {
         let Some(begun) = state.begun.take() else { return Ok(()) };
         self.committer.commit_closed_files();
         self.finish_point(state, begun).map(drop)
@@ -185,7 +185,7 @@ impl PointMaker {
         &self,
         state: &mut PointState,
         BegunPoint { point, capture, writes, hold }: BegunPoint,
-    ) -> Result<RestorePoint, VfsError> {
+    ) -> Result<RestorePoint> {
         let finished = self.seal_point(&point, capture, &mut state.deltas).and_then(|sealed| {
             self.cuts.sync_sealed(&sealed)?;
             let point = self.namespace.points.finish(point, &sealed)?;
@@ -208,7 +208,7 @@ impl PointMaker {
         point: &RestorePoint,
         capture: Capture,
         tips: &mut ChainTips,
-    ) -> Result<Vec<ContentCommit>, VfsError> {
+    ) -> Result<Vec<ContentCommit>> {
         let files = self.cuts.end_capture(capture);
         let view = self.namespace.views.at(point.number)?;
         let mut sealed = Vec::new();
@@ -262,7 +262,7 @@ impl PointMaker {
     }
 
     /// Completes a begun point, and stores the time for which the volume was mounted.
-    pub fn close(&self) -> Result<(), VfsError> {
+    pub fn close(&self) -> Result<()> {
         if !self.bursts.is_enabled() {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use crate::types::{Cid, Ino};
 use crate::vfs::base::Base;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeTable;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::ContentReader;
@@ -70,7 +70,7 @@ impl Cuts {
         ino: Ino,
         row: &InodeRecord,
         file: CapturedFile,
-    ) -> Result<SealedFile, VfsError> {
+    ) -> Result<SealedFile> {
         // The file may have been moved or deleted since.
         let numbers = self.policies.policy_numbers_in(view, ino, row)?;
         match file {
@@ -81,24 +81,19 @@ impl Cuts {
         }
     }
 
-    pub fn sync_sealed(&self, sealed: &[ContentCommit]) -> Result<(), VfsError> {
+    pub fn sync_sealed(&self, sealed: &[ContentCommit]) -> Result<()> {
         if sealed.is_empty() {
             return Ok(());
         }
         Ok(self.store.sync_appended()?)
     }
 
-    fn seal_frozen(
-        &self,
-        ino: Ino,
-        numbers: Vec<u32>,
-        data: FrozenData,
-    ) -> Result<SealedFile, VfsError> {
+    fn seal_frozen(&self, ino: Ino, numbers: Vec<u32>, data: FrozenData) -> Result<SealedFile> {
         let is_foreign = !data.record.profile.is_empty();
         let StagedLeaves { data: dirty, zeros } = data.staging.leaves_to_commit(is_foreign)?;
         let threads = self.options.hash_threads.min(dirty.len() / LEAVES_PER_THREAD).max(1);
         let parts: Vec<&[u64]> = dirty.chunks(dirty.len().div_ceil(threads).max(1)).collect();
-        let store = |part: &&[u64]| -> Result<Vec<(u64, Link)>, VfsError> {
+        let store = |part: &&[u64]| -> Result<Vec<(u64, Link)>> {
             part.iter().map(|index| Ok((*index, self.store_frozen_leaf(&data, *index)?))).collect()
         };
         let stored = match parts.as_slice() {
@@ -140,7 +135,7 @@ impl Cuts {
         Ok(SealedFile { commit, edit: Some(edit) })
     }
 
-    fn store_frozen_leaf(&self, data: &FrozenData, index: u64) -> Result<Link, VfsError> {
+    fn store_frozen_leaf(&self, data: &FrozenData, index: u64) -> Result<Link> {
         if let Some(link) = data.known.get(&index)
             && self.store.contains(&link.cid)?
         {
@@ -161,13 +156,13 @@ impl Cuts {
     }
 
     /// Takes a cut of `top` and everything below it. It has every change that ended before the call.
-    pub fn cut(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
+    pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
         self.committer.commit_closed_files();
         self.cut_now(top)
     }
 
     /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].
-    pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
+    pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>> {
         self.stranded.refuse_held(None)?;
         let hold = self.store.hold();
         let capture = Capture::new(&self.captures);
@@ -193,7 +188,7 @@ impl Cuts {
     }
 
     /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
-    pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>, VfsError> {
+    pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>> {
         self.sync_sealed(&cut.sealed)?;
         self.namespace.catalog.note_contents(&cut.sealed)?;
         Ok(roots_of(&cut.sealed))

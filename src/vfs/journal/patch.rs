@@ -15,7 +15,7 @@ use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::handle::Handle;
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::options::VfsOptions;
@@ -56,7 +56,7 @@ component! {
 
 impl Patcher {
     /// Records the file's changes on the local disk, and adds them to the next journal record.
-    pub fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched, VfsError> {
+    pub fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched> {
         self.patch_node(&handle.node, quorum, |state| self.flusher.sync_bytes_of(handle, state))
     }
 
@@ -65,8 +65,8 @@ impl Patcher {
         &self,
         node: &Node,
         quorum: &Quorum,
-        sync: impl FnOnce(&mut NodeState) -> Result<(), VfsError>,
-    ) -> Result<Patched, VfsError> {
+        sync: impl FnOnce(&mut NodeState) -> Result<()>,
+    ) -> Result<Patched> {
         if node.is_busy() {
             return Ok(Patched::Busy);
         }
@@ -130,12 +130,7 @@ impl Patcher {
     /// Puts all changes of a file that is due for replication into the journal, if that is much
     /// cheaper or faster than a commit. Returns false if the file must be committed. One that is
     /// being synced stays due, and is looked at again in the next tick.
-    pub fn defer_seal(
-        &self,
-        node: &Node,
-        changes: &Changes,
-        now: Instant,
-    ) -> Result<bool, VfsError> {
+    pub fn defer_seal(&self, node: &Node, changes: &Changes, now: Instant) -> Result<bool> {
         let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_AGE;
         if is_old || changes.closed.is_some() {
             return Ok(false);

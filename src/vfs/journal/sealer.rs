@@ -17,7 +17,7 @@ use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::shared::Shared;
 use crate::vfs::write::commit::Committer;
@@ -74,7 +74,7 @@ impl Sealer {
         })
     }
 
-    fn seal_tick(&self, checkpointed: &mut Instant) -> Result<(), VfsError> {
+    fn seal_tick(&self, checkpointed: &mut Instant) -> Result<()> {
         let chains = self.namespace.chains.all();
         let is_large = self.journal.is_large() && checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
         let seal_all = self.journal.take_interrupted() || is_large;
@@ -114,7 +114,7 @@ impl Sealer {
 
     /// Writes a record that no caller waits for. Closed files are committed first: recovery rolls a
     /// file back if its content is missing, but cannot tell that an uncommitted one is not empty.
-    fn record_in_background(&self) -> Result<(), VfsError> {
+    fn record_in_background(&self) -> Result<()> {
         let mut nodes = self.nodes.all();
         nodes.retain(|node| node.queued.load(Ordering::Acquire) && !node.pending.is_journaled());
         let mut ended = self.locks.watch_commits();
@@ -136,7 +136,7 @@ impl Sealer {
         &self,
         chains: impl IntoIterator<Item = (Ino, Chain)>,
         acknowledging: bool,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let mut released = BTreeMap::new();
         for (ino, chain) in chains {
             if self.is_obsolete(ino, &chain, acknowledging)? {
@@ -150,7 +150,7 @@ impl Sealer {
         Ok(())
     }
 
-    fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool, VfsError> {
+    fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool> {
         let Some(inode) = self.namespace.tree.linked_inode(ino)? else { return Ok(true) };
         let Some(root) = inode.content.filter(|_| chain.is_sealed(&inode)) else {
             return Ok(chain.is_sealed(&inode));

@@ -24,7 +24,7 @@ use crate::vfs::base::read_times::ReadTimes;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cache::pending_atimes::overlay_atime;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, HandleTable};
 use crate::vfs::node::NodeTable;
 use crate::vfs::shared::Shared;
@@ -117,14 +117,14 @@ component! {
 
 impl Attributes {
     /// Returns the attributes as readers see them, including uncommitted changes.
-    pub fn get(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+    pub fn get(&self, ino: Ino) -> Result<InodeRecord> {
         let Some(_view) = self.following.stable_view() else { return self.own_attributes(ino) };
         let mut record = self.own_attributes(ino)?;
         self.following.apply_patches(ino, &mut record);
         Ok(record)
     }
 
-    fn own_attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+    fn own_attributes(&self, ino: Ino) -> Result<InodeRecord> {
         // Fetch the pending atime first: if it is written in between, the record has it.
         let waiting = self.read_times.pending_atime(ino);
         if let Some(node) = self.nodes.get(ino) {
@@ -155,7 +155,7 @@ impl Attributes {
 
     /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
     /// permissions.
-    pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError> {
+    pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino])?;
         let flags = self.inodes.flags(ino)?;
         if set.is_touch() {
@@ -233,7 +233,7 @@ impl Attributes {
         self.get(ino)
     }
 
-    pub fn has_privileges(&self, ino: Ino) -> Result<bool, VfsError> {
+    pub fn has_privileges(&self, ino: Ino) -> Result<bool> {
         let file = |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node
@@ -245,7 +245,7 @@ impl Attributes {
 
     /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
     /// attributes.
-    pub fn revoke_privileges(&self, ino: Ino) -> Result<(), VfsError> {
+    pub fn revoke_privileges(&self, ino: Ino) -> Result<()> {
         if self.has_privileges(ino)? {
             self.set_attributes(ino, &SetAttr { no_privileges: true, ..SetAttr::default() })?;
             self.kernel.invalidate_attributes(ino);
@@ -255,7 +255,7 @@ impl Attributes {
 
     /// Returns the space at an inode: that of the local disk, or of the smallest enclosing quota if
     /// that is smaller. Never contacts a backend.
-    pub fn stat_fs(&self, ino: Ino) -> Result<StatFs, VfsError> {
+    pub fn stat_fs(&self, ino: Ino) -> Result<StatFs> {
         let usage = self.store.usage()?;
         let stats = self.namespace.stats();
         // Dirty data in memory will need disk space too.
@@ -295,7 +295,7 @@ impl Attributes {
     }
 
     /// Replaces the flags. The caller has checked the privilege.
-    pub fn set_flags(&self, ino: Ino, flags: InodeFlags) -> Result<(), VfsError> {
+    pub fn set_flags(&self, ino: Ino, flags: InodeFlags) -> Result<()> {
         if self.inodes.flags(ino)? == flags {
             return Ok(());
         }
@@ -318,7 +318,7 @@ impl Attributes {
 
     /// Sets a directory's quota. Returns its usage, including uncommitted writes, once the quota is
     /// enforced.
-    pub fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage, VfsError> {
+    pub fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage> {
         self.access.refuse_read_only(&[ino])?;
         self.namespace.set_quota(ino, limits, self.clock.now(), &mut || {
             for node in self.nodes.all() {
@@ -336,7 +336,7 @@ impl Attributes {
         own.ok_or_else(|| MetadataError::NotFound.into())
     }
 
-    pub fn remove_quota(&self, ino: Ino) -> Result<(), VfsError> {
+    pub fn remove_quota(&self, ino: Ino) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.namespace.remove_quota(ino, self.clock.now())?;
         self.inodes.reload(&[ino])
@@ -344,7 +344,7 @@ impl Attributes {
 
     /// Sets the times of a directory that an import has filled, and invalidates the kernel's
     /// listing of it.
-    pub fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<(), VfsError> {
+    pub fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<()> {
         self.namespace.set_attributes(ino, times)?;
         self.kernel.invalidate_listing(ino);
         self.inodes.reload(&[ino])
@@ -352,7 +352,7 @@ impl Attributes {
 
     /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of
     /// `old`, but not its flags, which would keep its entries from being restored.
-    pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<(), VfsError> {
+    pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
         if self.inodes.record(ino)?.policy != old.inode.policy {

@@ -22,7 +22,7 @@ use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cut::bursts::Bursts;
 use crate::vfs::cut::restore_point::PointMaker;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::node::NodeTable;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
@@ -86,12 +86,12 @@ component! {
 }
 
 impl Directories {
-    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord), VfsError> {
+    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord)> {
         let dentry = self.namespace.lookup(parent, name)?;
         Ok((dentry.ino, self.attributes.get(dentry.ino)?))
     }
 
-    pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created, VfsError> {
+    pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
         let _stripe = self.inodes.stripe(parent);
         let ino = self.namespace.db.next_ino()?;
@@ -121,7 +121,7 @@ impl Directories {
         (mode, rdev): (u32, u32),
         (uid, gid): (u32, u32),
         target: &[u8],
-    ) -> Result<Created, VfsError> {
+    ) -> Result<Created> {
         let target = target.to_vec();
         let now = self.clock.now();
         let node = NewNode { kind, mode, umask: None, uid, gid, rdev, target, now };
@@ -138,7 +138,7 @@ impl Directories {
         (mode, umask, rdev): (u32, u32, u32),
         (uid, gid): (u32, u32),
         target: &[u8],
-    ) -> Result<Created, VfsError> {
+    ) -> Result<Created> {
         let umask = Some(umask);
         let target = target.to_vec();
         let now = self.clock.now();
@@ -146,7 +146,7 @@ impl Directories {
         self.create(parent, name, &node)
     }
 
-    pub fn read_link(&self, ino: Ino) -> Result<Vec<u8>, VfsError> {
+    pub fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {
         let record = self.inodes.record(ino)?;
         match record.kind {
             FileKind::Symlink => {
@@ -157,7 +157,7 @@ impl Directories {
         }
     }
 
-    pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError> {
+    pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
         let _stripe = self.inodes.stripe(parent);
@@ -176,7 +176,7 @@ impl Directories {
         self.attributes.get(ino)
     }
 
-    pub fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+    pub fn unlink(&self, parent: Ino, name: &Name) -> Result<()> {
         self.access.refuse_read_only(&[parent])?;
         self.locks.refuse_busy_name(parent, name)?;
         self.orphans.release_reserve_if_full();
@@ -202,7 +202,7 @@ impl Directories {
         self.orphans.after_unlink(removed)
     }
 
-    pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+    pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<()> {
         self.access.refuse_read_only(&[parent])?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
@@ -214,12 +214,7 @@ impl Directories {
         self.orphans.after_unlink(removed)
     }
 
-    pub fn rename(
-        &self,
-        from: (Ino, &Name),
-        to: (Ino, &Name),
-        mode: RenameMode,
-    ) -> Result<(), VfsError> {
+    pub fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Result<()> {
         self.access.refuse_read_only(&[from.0, to.0])?;
         self.locks.refuse_busy_name(from.0, from.1)?;
         self.locks.refuse_busy_name(to.0, to.1)?;
@@ -250,7 +245,7 @@ impl Directories {
     /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.
     /// Otherwise the rename could become durable first, and a crash would leave an empty file.
     /// If the commit fails, so does the rename, and the target keeps its content.
-    fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Result<(), VfsError> {
+    fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Result<()> {
         let ino = |(parent, name)| match self.namespace.lookup(parent, name) {
             Err(MetadataError::NotFound) => Ok(None),
             entry => entry.map(|entry| Some(entry.ino)),
@@ -274,7 +269,7 @@ impl Directories {
         ino: Ino,
         mut cookie: u64,
         mut is_full: impl FnMut(DirEntry) -> bool,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         loop {
             let limit = if cookie == 0 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES };
             let page = self.read_directory(ino, cookie, limit)?;
@@ -286,12 +281,7 @@ impl Directories {
         }
     }
 
-    pub fn read_directory(
-        &self,
-        ino: Ino,
-        cookie: u64,
-        limit: usize,
-    ) -> Result<Vec<DirEntry>, VfsError> {
+    pub fn read_directory(&self, ino: Ino, cookie: u64, limit: usize) -> Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
         if cookie < DOT_DOT {
             let record = self.inodes.record(ino)?;
@@ -322,7 +312,7 @@ impl Directories {
         Ok(entries)
     }
 
-    pub fn resolve(&self, path: &[Name]) -> Result<Ino, VfsError> {
+    pub fn resolve(&self, path: &[Name]) -> Result<Ino> {
         let mut at = Ino::ROOT;
         for name in path {
             at = self.namespace.lookup(at, name)?.ino;
@@ -332,7 +322,7 @@ impl Directories {
 
     /// Removes a file or an empty directory without the kernel's knowledge. The kernel would keep
     /// its references until it needs the memory, so they do not keep the inode alive.
-    pub fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+    pub fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
         let entry = self.namespace.lookup(parent, name)?;
         match entry.kind {
             FileKind::Directory => self.remove_directory(parent, name)?,

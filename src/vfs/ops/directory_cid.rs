@@ -25,7 +25,7 @@ use crate::vfs::base::inodes::Inodes;
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cut::Cut;
 use crate::vfs::cut::seal::Cuts;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeTable;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -91,7 +91,7 @@ impl CidCalculator {
     pub fn link_steps(
         self: &Arc<Self>,
         ino: Ino,
-    ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
+    ) -> impl FnMut() -> Result<Step<Link, VfsError>> + Send + use<> {
         let cids = Arc::clone(self);
         let walked = Arc::new(Mutex::new(None));
         let mut is_committed = self.options.read_only;
@@ -129,7 +129,7 @@ impl CidCalculator {
     fn walk_on_thread(
         self: &Arc<Self>,
         ino: Ino,
-    ) -> impl Future<Output = Result<Link, VfsError>> + Send + use<> {
+    ) -> impl Future<Output = Result<Link>> + Send + use<> {
         let cids = Arc::clone(self);
         let permit = self.directory_cids.walk_permit();
         async move {
@@ -146,7 +146,7 @@ impl CidCalculator {
         }
     }
 
-    fn cached_link(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link, VfsError> {
+    fn cached_link(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link> {
         self.committer.commit_closed_files();
         let version = self.directory_cids.version();
         let cut = self.cuts.cut_now(ino)?;
@@ -161,7 +161,7 @@ impl CidCalculator {
 
     /// Returns the CID to show for `ino` at a cut, with all nodes that lead to its files in the
     /// store.
-    pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid, VfsError> {
+    pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
         let record = cut.view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
         let link = match record.kind {
             FileKind::Directory => self.walk_tree(&cut.view, ino, None, &|| false)?,
@@ -171,7 +171,7 @@ impl CidCalculator {
     }
 
     /// Returns the CID to show for an inode's current `link`.
-    pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
+    pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
         Ok(shown_cid(self.namespace.tree.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
     }
 
@@ -181,7 +181,7 @@ impl CidCalculator {
         view: &TreeView<'_>,
         ino: Ino,
         record: &InodeRecord,
-    ) -> Result<Option<Link>, VfsError> {
+    ) -> Result<Option<Link>> {
         if self.following.patched(ino).is_some_and(|file| !file.is_sealed) {
             let text = "the writer has not computed the CID of a changed file yet; try again";
             return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
@@ -217,7 +217,7 @@ impl CidCalculator {
         ino: Ino,
         record: &InodeRecord,
         state: impl FnOnce() -> String,
-    ) -> Result<Option<Link>, VfsError> {
+    ) -> Result<Option<Link>> {
         let origin = view.origin(ino, record)?.filter(|origin| origin.state == state());
         let Some(origin) = origin else { return Ok(None) };
         let cid = origin.wide_cid().ok_or(Errno::IO)?.narrow();
@@ -235,7 +235,7 @@ impl CidCalculator {
         view: &TreeView<'_>,
         ino: Ino,
         entries: Vec<DirectoryEntry>,
-    ) -> Result<Link, VfsError> {
+    ) -> Result<Link> {
         let state = || {
             let mut digest = EntriesDigest::default();
             entries
@@ -264,7 +264,7 @@ impl CidCalculator {
         top: Ino,
         cache: Option<&CacheScope>,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Link, VfsError> {
+    ) -> Result<Link> {
         let version_for =
             |ino| cache.filter(|scope| !scope.excluded.contains(&ino)).map(|s| s.version);
         let cached = |ino| self.directory_cids.get_since(ino, version_for(ino)?);

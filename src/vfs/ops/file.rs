@@ -24,7 +24,7 @@ use crate::vfs::base::read_times::ReadTimes;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cut::delta::Deltas;
 use crate::vfs::cut::restore_point::PointMaker;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable, OpenOptions};
 use crate::vfs::node::{NodeState, NodeTable};
 use crate::vfs::read::content::{ContentReader, PrefetchSource};
@@ -74,7 +74,7 @@ component! {
 }
 
 impl OpenFiles {
-    pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError> {
+    pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId> {
         if options.write || options.truncate {
             self.access.refuse_read_only(&[ino])?;
             let flags = self.inodes.flags(ino)?;
@@ -92,7 +92,7 @@ impl OpenFiles {
         ino: Ino,
         options: OpenOptions,
         rebuilt: Option<RetainedBlocks>,
-    ) -> Result<HandleId, VfsError> {
+    ) -> Result<HandleId> {
         self.stranded.refuse_held(Some(ino))?;
         let view = self.following.stable_view();
         let node = self.inodes.node(ino)?;
@@ -136,7 +136,7 @@ impl OpenFiles {
 
     /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
     /// file.
-    pub fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize, VfsError> {
+    pub fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize> {
         let handle = self.handles.get(id)?;
         if self.following.is_following()
             && let Some(len) = self.reader.read_patched(handle.node.ino, offset, buf)?
@@ -169,7 +169,7 @@ impl OpenFiles {
         state: &NodeState,
         offset: u64,
         buf: &mut [u8],
-    ) -> Result<usize, VfsError> {
+    ) -> Result<usize> {
         let at = offset..offset.saturating_add(buf.len() as u64).min(state.record.size);
         let result = self.reader.read_state(state, offset, buf);
         if let (None, Some(root)) = (&state.staging, state.record.content) {
@@ -181,7 +181,7 @@ impl OpenFiles {
         result
     }
 
-    pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64, VfsError> {
+    pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64> {
         let handle = self.handles.get(id)?;
         if let Some(size) = self.following.patched(handle.node.ino).map(|file| file.chain.size) {
             let found = (offset < size).then_some(if hole { size } else { offset });
@@ -215,7 +215,7 @@ impl OpenFiles {
         to: HandleId,
         to_offset: u64,
         len: u64,
-    ) -> Result<u64, VfsError> {
+    ) -> Result<u64> {
         let source = self.handles.get(from)?;
         let target = self.handles.get(to)?;
         if !target.options.write || target.options.append {
@@ -256,7 +256,7 @@ impl OpenFiles {
         Ok(done)
     }
 
-    pub fn release(&self, id: HandleId) -> Result<(), VfsError> {
+    pub fn release(&self, id: HandleId) -> Result<()> {
         let Some(handle) = self.handles.remove(id) else { return Ok(()) };
         let node = Arc::clone(&handle.node);
         drop(handle);
@@ -282,7 +282,7 @@ impl OpenFiles {
 
     /// Opens the file of another filesystem's handle for reading. Another machine may write the file
     /// before this one leads again, so a writer must reopen it.
-    pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle, VfsError> {
+    pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle> {
         let ino = handle.node.ino;
         let load = || match self.namespace.inode(ino) {
             // The data of a deleted file survives only if it is in blocks.
@@ -305,7 +305,7 @@ impl OpenFiles {
         self: &Arc<Self>,
         ino: Ino,
         options: OpenOptions,
-    ) -> impl FnMut() -> Result<Step<HandleId, VfsError>, VfsError> + Send + use<> {
+    ) -> impl FnMut() -> Result<Step<HandleId, VfsError>> + Send + use<> {
         let files = Arc::clone(self);
         let rebuilt = Arc::new(Mutex::new(None));
         move || {
@@ -349,7 +349,7 @@ impl OpenFiles {
         node: NewNode,
         options: OpenOptions,
         linkable: bool,
-    ) -> Result<(Ino, InodeRecord, HandleId), VfsError> {
+    ) -> Result<(Ino, InodeRecord, HandleId)> {
         self.access.refuse_read_only(&[parent])?;
         let node = NewNode { now: self.clock.now(), ..node };
         let created = self.namespace.entries.create_unnamed(parent, &node)?;
@@ -366,7 +366,7 @@ impl OpenFiles {
         (from, from_offset): (HandleId, u64),
         (to, to_offset): (HandleId, u64),
         len: u64,
-    ) -> impl FnMut() -> Result<Step<u64, VfsError>, VfsError> + Send + use<> {
+    ) -> impl FnMut() -> Result<Step<u64, VfsError>> + Send + use<> {
         let files = Arc::clone(self);
         let fetched = FetchedBlocks::default();
         move || {

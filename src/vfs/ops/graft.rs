@@ -22,7 +22,7 @@ use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::cache::external_creates::CreateScope;
 use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::content_builder::{ContentBuilder, GraftContent};
@@ -58,7 +58,7 @@ impl Making {
         times: &SetAttributes,
         xattrs: &[(Vec<u8>, Vec<u8>)],
         content: Option<GraftContent>,
-    ) -> Result<Ino, VfsError> {
+    ) -> Result<Ino> {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
         let created = grafts.namespace.create(parent, name, node)?;
@@ -86,7 +86,7 @@ impl Making {
         ino: Ino,
         origin: &Origin,
         blocks: Option<GraftContent>,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let grafts = &self.grafts;
         if let Some(blocks) = blocks {
             let blocks = GraftContent { profile: DIRECTORY_PROFILE.to_owned(), ..blocks };
@@ -110,7 +110,7 @@ impl Making {
     }
 
     /// Sets the policy of a new inode, from its text form.
-    pub(crate) fn set_policy(&self, ino: Ino, policy: &str) -> Result<(), VfsError> {
+    pub(crate) fn set_policy(&self, ino: Ino, policy: &str) -> Result<()> {
         self.grafts.policies.set_policy_text(ino, policy.as_bytes())
     }
 
@@ -120,7 +120,7 @@ impl Making {
         ino: Ino,
         content: &GraftContent,
         times: &SetAttributes,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let grafts = &self.grafts;
         let commit = grafts.builder.content_commit(
             ino,
@@ -139,7 +139,7 @@ impl Making {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<(), VfsError> {
+    pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<()> {
         let (grafts, (old, row)) = (&self.grafts, old);
         let now = grafts.clock.now();
         for name in grafts.namespace.list_xattrs(old)? {
@@ -190,7 +190,7 @@ impl Grafts {
         node: &NewNode,
         xattrs: &[(Vec<u8>, Vec<u8>)],
         content: Option<GraftContent>,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         for (key, value) in xattrs {
             self.namespace.set_xattr(created.ino, key, value, (false, false), node.now)?;
         }
@@ -216,7 +216,7 @@ impl Making {
         top: Ino,
         (parent, name): (Ino, &Name),
         progress: Progress<'_>,
-    ) -> Result<TreeCounts, VfsError> {
+    ) -> Result<TreeCounts> {
         let view = self.grafts.namespace.views.now()?;
         self.copy_from(&view, top, parent, name, &mut Restoration::default(), progress)
     }
@@ -230,7 +230,7 @@ impl Making {
         name: &Name,
         restoration: &mut Restoration,
         progress: Progress<'_>,
-    ) -> Result<TreeCounts, VfsError> {
+    ) -> Result<TreeCounts> {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
         let now = grafts.clock.now();

@@ -18,7 +18,7 @@ use crate::vfs::base::inodes::Inodes;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::references::References;
 use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeTable;
 use crate::vfs::shared::Shared;
 
@@ -42,11 +42,7 @@ component! {
 
 impl Orphans {
     /// Finds a name and takes a kernel reference to its inode.
-    pub fn lookup_referenced(
-        &self,
-        parent: Ino,
-        name: &Name,
-    ) -> Result<(Ino, InodeRecord), VfsError> {
+    pub fn lookup_referenced(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord)> {
         for _ in 0..LOOKUP_ATTEMPTS {
             let ino = self.namespace.lookup(parent, name)?.ino;
             if let Some(record) = self.reference(ino)? {
@@ -57,7 +53,7 @@ impl Orphans {
     }
 
     /// Takes a kernel reference to an inode and returns its attributes, unless it has no name.
-    pub fn reference(&self, ino: Ino) -> Result<Option<InodeRecord>, VfsError> {
+    pub fn reference(&self, ino: Ino) -> Result<Option<InodeRecord>> {
         // In this order, a concurrent removal either sees the reference or is seen here.
         self.references.add(ino);
         let result = match self.attributes.get(ino) {
@@ -94,7 +90,7 @@ impl Orphans {
     }
 
     /// Called after an inode has lost a name.
-    pub fn after_unlink(&self, removed: Removed) -> Result<(), VfsError> {
+    pub fn after_unlink(&self, removed: Removed) -> Result<()> {
         self.inodes.reload(&[removed.ino])?;
         if removed.inode.nlink > 0 {
             return Ok(());
@@ -109,7 +105,7 @@ impl Orphans {
     }
 
     /// Deletes an inode if it has no name, no open handle and no kernel reference.
-    pub fn release_orphan(&self, ino: Ino) -> Result<(), VfsError> {
+    pub fn release_orphan(&self, ino: Ino) -> Result<()> {
         let node = self.nodes.get(ino);
         if node.as_ref().is_some_and(|node| node.opens.load(Ordering::Acquire) > 0) {
             return Ok(());

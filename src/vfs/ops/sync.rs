@@ -29,7 +29,7 @@ use crate::vfs::base::following::FollowedTree;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable};
 use crate::vfs::journal::patch::{Patched, Patcher};
 use crate::vfs::journal::sealer::Sealer;
@@ -136,7 +136,7 @@ impl Syncs {
     pub fn sync_directory_steps(
         self: &Arc<Self>,
         ino: Ino,
-    ) -> impl FnMut() -> Result<Step<(), VfsError>, VfsError> + Send + use<> {
+    ) -> impl FnMut() -> Result<Step<(), VfsError>> + Send + use<> {
         let syncs = Arc::clone(self);
         let mut names = NameSync::Begin;
         let mut quorum = None;
@@ -158,7 +158,7 @@ impl Syncs {
         ino: Ino,
         patience: Patience,
         progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<WriteResult, VfsError> {
+    ) -> Result<WriteResult> {
         self.committer.commit_all()?;
         let mut worst = WriteResult::TargetAchieved;
         let mut stack = vec![ino];
@@ -210,7 +210,7 @@ impl Syncs {
     ///
     /// Returns false if the data is in memory and the file was not synced before. Most such files
     /// are written once, and a batched commit is cheaper than a staging file of their own.
-    fn sync_staged(&self, handle: &Handle) -> Result<bool, VfsError> {
+    fn sync_staged(&self, handle: &Handle) -> Result<bool> {
         let node = &handle.node;
         let mut state = node.state.write();
         let again = std::mem::replace(&mut state.synced, true);
@@ -235,7 +235,7 @@ impl Syncs {
 }
 
 impl SyncRequest {
-    fn new(syncs: &Arc<Syncs>, handle: Arc<Handle>) -> Result<Self, VfsError> {
+    fn new(syncs: &Arc<Syncs>, handle: Arc<Handle>) -> Result<Self> {
         let quorum =
             Quorum { policy: syncs.policies.policy_of(handle.node.ino)?, with_metadata: false };
         let syncs = Arc::clone(syncs);
@@ -404,7 +404,7 @@ impl SyncRequest {
 
     /// Returns a wait for the replicas of the file's current content, or `None` if no wait is
     /// needed.
-    fn copies(&mut self) -> Result<Option<Step<(), VfsError>>, VfsError> {
+    fn copies(&mut self) -> Result<Option<Step<(), VfsError>>> {
         if !self.is_replaced() {
             return Ok(None);
         }
@@ -428,7 +428,7 @@ impl SyncRequest {
     }
 }
 
-pub(crate) type Next = Result<Step<(), VfsError>, VfsError>;
+pub(crate) type Next = Result<Step<(), VfsError>>;
 
 /// The outcome of a wait for a record, for the step that follows it.
 #[derive(Clone, Default)]

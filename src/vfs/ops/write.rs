@@ -21,7 +21,7 @@ use crate::vfs::base::policies::Policies;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cut::bursts::Bursts;
 use crate::vfs::cut::restore_point::PointMaker;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::handle::{Handle, HandleId, HandleTable};
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::options::VfsOptions;
@@ -64,7 +64,7 @@ component! {
 impl FileWriter {
     /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
     /// file size.
-    pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
+    pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64> {
         let handle = self.handles.get(id)?;
         handle.deliver()?;
         self.access.refuse_fenced()?;
@@ -77,7 +77,7 @@ impl FileWriter {
     /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
     /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
     /// report. The immutable flag is ignored too, because the pages may be older than it.
-    pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
+    pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64> {
         let handle = self.handles.get(id)?;
         if handle.is_revoked {
             return Err(Errno::ROFS.into());
@@ -92,7 +92,7 @@ impl FileWriter {
         state: &mut NodeState,
         at: u64,
         data: &[u8],
-    ) -> Result<u64, VfsError> {
+    ) -> Result<u64> {
         let cost = self.budget.cost_of(state, at, data.len() as u64);
         self.backpressure.refuse_until_evicted(cost)?;
         self.budget.admit(cost)?;
@@ -117,7 +117,7 @@ impl FileWriter {
         state: &mut NodeState,
         len: u64,
         apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         if state.record.kind != FileKind::File {
             return Err(Errno::INVAL.into());
         }
@@ -184,7 +184,7 @@ impl FileWriter {
         node: &Arc<Node>,
         size: u64,
         seen: Option<&AtomicU64>,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         node.failures.lock().deliver(seen)?;
         let before = node.row();
         if size < before.size {
@@ -202,7 +202,7 @@ impl FileWriter {
         Ok(())
     }
 
-    pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<(), VfsError> {
+    pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<()> {
         use rustix::fs::FallocateFlags as F;
         let flags = F::from_bits_retain(mode.cast_unsigned());
         let handle = self.handles.get(id)?;
@@ -249,7 +249,7 @@ impl FileWriter {
         source: &Arc<Node>,
         target: &Arc<Node>,
         len: u64,
-    ) -> Result<Option<u64>, VfsError> {
+    ) -> Result<Option<u64>> {
         let record = {
             let state = self.locks.read_node(source)?;
             if state.dirty || state.record.size > len {

@@ -16,7 +16,7 @@ use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::caller::Caller;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeTable;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -50,7 +50,7 @@ impl Xattrs {
         self: &Arc<Self>,
         ino: Ino,
         name: &[u8],
-    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<> {
+    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>> + Send + use<> {
         let xattrs = Arc::clone(self);
         let mut link = self.cids.link_steps(ino);
         let name = name.strip_prefix(VIRTUAL_PREFIX).unwrap_or_default().to_vec();
@@ -83,7 +83,7 @@ impl Xattrs {
         ino: Ino,
         name: &[u8],
         caller: Caller,
-    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<> {
+    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>> + Send + use<> {
         let uid = caller.uid.unwrap_or(u32::MAX);
         let xattrs = Arc::clone(self);
         let mut steps = self.get_xattr_steps(ino, name);
@@ -112,7 +112,7 @@ impl Xattrs {
         }
     }
 
-    fn virtual_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, VfsError> {
+    fn virtual_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         match name {
             b"policy" => Ok(self.policies.policy_of(ino)?.to_string().into_bytes()),
             b"copies" => {
@@ -131,7 +131,7 @@ impl Xattrs {
 
     /// Returns the value of `user.cairn.state`: the local state (`clean`, `dirty`, `staged` or
     /// `error`), the pin state, and the replication status as `cairn pin status` shows it.
-    fn state_text(&self, ino: Ino) -> Result<String, VfsError> {
+    fn state_text(&self, ino: Ino) -> Result<String> {
         let local = self.nodes.get(ino).map_or("clean", |node| {
             let state = node.state.read();
             match () {
@@ -160,7 +160,7 @@ impl Xattrs {
         name: &[u8],
         value: &[u8],
         (create, replace): (bool, bool),
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
         if value.len() > MAX_VALUE {
@@ -190,7 +190,7 @@ impl Xattrs {
 
     /// Returns the names of the stored attributes. Virtual attributes are omitted, so that copy
     /// tools do not carry them along.
-    pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, VfsError> {
+    pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
         if !self.inodes.record(ino)?.has_xattrs {
             return Ok(Vec::new());
         }
@@ -199,7 +199,7 @@ impl Xattrs {
         Ok(names)
     }
 
-    pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError> {
+    pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
         if name == b"user.cairn.policy" {
@@ -215,13 +215,7 @@ impl Xattrs {
 
     /// Sets the ACL called `name`, either [`acl::ACCESS`] or [`acl::DEFAULT`]. An empty list
     /// removes it. `drop_setgid` says that the caller may not keep the setgid bit.
-    pub fn set_acl(
-        &self,
-        ino: Ino,
-        name: &[u8],
-        list: &Acl,
-        drop_setgid: bool,
-    ) -> Result<(), VfsError> {
+    pub fn set_acl(&self, ino: Ino, name: &[u8], list: &Acl, drop_setgid: bool) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
         match self.inodes.record(ino)?.kind {

@@ -21,7 +21,7 @@ use crate::types::{Cid, Ino, cid};
 use crate::vfs::base::following::FollowedTree;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -104,7 +104,7 @@ impl ContentReader {
         listed: Option<&[LeafSpan]>,
         offset: u64,
         buf: &mut [u8],
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let read = self.read_local(root, listed, offset, buf);
         if read.is_err() && DemandFetch::has_missing_blocks() {
             self.fetch.fetch_missing(&self.locations_of(&root.cid));
@@ -118,7 +118,7 @@ impl ContentReader {
         listed: Option<&[LeafSpan]>,
         offset: u64,
         buf: &mut [u8],
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         if buf.is_empty() {
             return Ok(());
         }
@@ -182,7 +182,7 @@ impl ContentReader {
     }
 
     /// Reads the part of a leaf that overlaps `buf`, which starts at file offset `offset`.
-    fn read_span(&self, span: &LeafSpan, offset: u64, buf: &mut [u8]) -> Result<(), VfsError> {
+    fn read_span(&self, span: &LeafSpan, offset: u64, buf: &mut [u8]) -> Result<()> {
         let end = offset + buf.len() as u64;
         let from = span.offset.max(offset);
         let to = (span.offset + span.len).min(end);
@@ -191,17 +191,12 @@ impl ContentReader {
     }
 
     /// Returns the offset of the next data or hole in committed content.
-    pub fn seek_content(
-        &self,
-        root: &Link,
-        offset: u64,
-        hole: bool,
-    ) -> Result<Option<u64>, VfsError> {
+    pub fn seek_content(&self, root: &Link, offset: u64, hole: bool) -> Result<Option<u64>> {
         Ok(seek(root, offset, hole, &self.zeros, &mut |id| self.fetch.load(id))?)
     }
 
     /// Reads the data of one leaf, starting at `offset` within it.
-    fn read_leaf(&self, id: &Cid, offset: u64, buf: &mut [u8]) -> Result<(), VfsError> {
+    fn read_leaf(&self, id: &Cid, offset: u64, buf: &mut [u8]) -> Result<()> {
         // The store may be busy with writing this very block.
         if id.codec() == cid::RAW && self.replicator.downloaded(id).is_none() {
             match self.store.read(id, offset, buf) {
@@ -227,7 +222,7 @@ impl ContentReader {
     /// Returns the list of a file's non-zero leaves, to be cached while the file is open. Returns
     /// `None` while DAG nodes are missing locally, so that a partial read of a large file waits
     /// only for the nodes on its path.
-    pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>, VfsError> {
+    pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>> {
         let Some(root) = record.content.filter(|root| root.codec() != cid::RAW) else {
             return Ok(None);
         };
@@ -272,7 +267,7 @@ impl ContentReader {
         &self,
         ino: Ino,
         accept: impl FnOnce(&File) -> std::io::Result<T>,
-    ) -> Result<Option<T>, VfsError> {
+    ) -> Result<Option<T>> {
         if !self.options.read_only && !ino.is_frozen() {
             return Ok(None);
         }
@@ -289,12 +284,7 @@ impl ContentReader {
     }
 
     /// Reads the file's current data, including staged writes, up to the end of the file.
-    pub fn read_state(
-        &self,
-        state: &NodeState,
-        offset: u64,
-        buf: &mut [u8],
-    ) -> Result<usize, VfsError> {
+    pub fn read_state(&self, state: &NodeState, offset: u64, buf: &mut [u8]) -> Result<usize> {
         if let Some(staging) = &state.staging {
             let base = self.base_of(&state.record, staging.original_size());
             return Ok(staging.read_at(offset, buf, &base)?);
@@ -398,12 +388,7 @@ impl ContentReader {
     }
 
     /// Reads a follower's file from its patches. Returns `None` if it has none.
-    pub fn read_patched(
-        &self,
-        ino: Ino,
-        offset: u64,
-        buf: &mut [u8],
-    ) -> Result<Option<usize>, VfsError> {
+    pub fn read_patched(&self, ino: Ino, offset: u64, buf: &mut [u8]) -> Result<Option<usize>> {
         let file = loop {
             let updated = self.locks.watch_commits();
             drop(self.following.stable_view());

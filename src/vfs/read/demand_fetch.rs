@@ -21,7 +21,7 @@ use crate::runtime::Step;
 use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
 use crate::types::macros::component;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::shared::Shared;
 
 struct Scope {
@@ -86,8 +86,8 @@ impl DemandFetch {
     pub fn with_fetched<T>(
         &self,
         fetched: &FetchedBlocks,
-        work: impl FnOnce() -> Result<T, VfsError>,
-    ) -> Result<Step<T, VfsError>, VfsError> {
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<Step<T, VfsError>> {
         SCOPE.set(Some(Scope { fetched: fetched.clone(), missing: None }));
         let guard = ScopeGuard;
         let result = work();

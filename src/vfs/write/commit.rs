@@ -42,7 +42,7 @@ use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::journal::dirty_ranges::DirtyRanges;
 use crate::vfs::node::{Node, NodeState, NodeTable};
 use crate::vfs::options::VfsOptions;
@@ -117,7 +117,7 @@ component! {
 
 impl Committer {
     /// Starts the commit threads, which end when the filesystem is closed or dropped.
-    pub fn start(self: &Arc<Self>) -> Result<(), VfsError> {
+    pub fn start(self: &Arc<Self>) -> Result<()> {
         let weak = Arc::downgrade(self);
         self.commit_queue
             .start(move || run_committer(&weak))
@@ -145,7 +145,7 @@ impl Committer {
     pub fn begin_commit(
         &self,
         node: &Arc<Node>,
-    ) -> impl Future<Output = Result<(), VfsError>> + Send + use<> {
+    ) -> impl Future<Output = Result<()>> + Send + use<> {
         let begun = node.state.read().dirty.then(|| {
             let (done, ended) = oneshot::channel();
             self.commit_queue.push(node, Some(done));
@@ -162,7 +162,7 @@ impl Committer {
         }
     }
 
-    pub fn commit_all(&self) -> Result<(), VfsError> {
+    pub fn commit_all(&self) -> Result<()> {
         let mut first = Ok(());
         let named = self.nodes.all().into_iter().filter(|node| node.state.read().record.nlink > 0);
         let waits: Vec<_> = named.map(|node| self.begin_commit(&node)).collect();
@@ -319,7 +319,7 @@ impl Committer {
         &self,
         locked: &mut [(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)],
         hashed: &BTreeMap<Ino, HashedFile>,
-    ) -> Result<Vec<Result<bool, VfsError>>, VfsError> {
+    ) -> Result<Vec<Result<bool>>> {
         let blocks: Vec<Block> =
             hashed.values().flat_map(|result| result.blocks.iter().cloned()).collect();
         let hashed_ahead = hashed.values().map(|result| result.appended).max().unwrap_or_default();
@@ -353,14 +353,14 @@ impl Committer {
 
     /// Syncs a staging file that does not become a segment. Its data was read back for hashing, so
     /// a writeback error must be detected.
-    fn sync_unsealed(state: &mut NodeState, result: &HashedFile) -> Result<(), VfsError> {
+    fn sync_unsealed(state: &mut NodeState, result: &HashedFile) -> Result<()> {
         match &mut state.staging {
             Some(staging) if result.sealed.is_empty() => Ok(staging.sync_bytes()?),
             _ => Ok(()),
         }
     }
 
-    fn commit_one(&self, commit: &ContentCommit) -> Result<bool, VfsError> {
+    fn commit_one(&self, commit: &ContentCommit) -> Result<bool> {
         let flags = self.namespace.commit_contents(std::slice::from_ref(commit))?;
         Ok(flags == [true])
     }
@@ -371,7 +371,7 @@ impl Committer {
         state: &mut NodeState,
         commit: &ContentCommit,
         kept: bool,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         self.captures.committed(commit);
         (state.chain, state.unjournaled) = (None, DirtyRanges::default());
         if let Some(staging) = state.staging.take() {
@@ -403,7 +403,7 @@ impl Committer {
 
     /// Hashes the changed leaves of a file. On failure, such as a missing block, the hashes
     /// computed so far are kept for the retry.
-    fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<HashedFile, VfsError> {
+    fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<HashedFile> {
         let mut hashes = std::mem::take(&mut state.hashes);
         let hashed = self.hash_with(node, state, &mut hashes);
         if hashed.is_err() {
@@ -417,7 +417,7 @@ impl Committer {
         node: &Arc<Node>,
         state: &mut NodeState,
         hashes: &mut LeafHashes,
-    ) -> Result<HashedFile, VfsError> {
+    ) -> Result<HashedFile> {
         let record = state.record.clone();
         let numbers = self.policies.policy_numbers(node.ino, &record)?;
         let Some(staging) = state.staging.as_mut() else {
@@ -521,7 +521,7 @@ impl Committer {
 
     /// Frees the space of zero leaves, preallocated or written, before the staging file becomes a
     /// segment.
-    fn punch_zero_leaves(&self, staging: &Staging, changes: &Changed) -> Result<(), VfsError> {
+    fn punch_zero_leaves(&self, staging: &Staging, changes: &Changed) -> Result<()> {
         let chunk = u64::from(self.options.profile.chunk_size);
         let data = changes.leaves.iter().filter(|(_, link)| !self.zeros.covers(link));
         Ok(staging.give_back(data.map(|(at, link)| at * chunk..at * chunk + link.size))?)
@@ -553,7 +553,7 @@ impl Committer {
     ///
     /// # Errors
     /// Returns the first failure, after trying every file.
-    pub fn record_uncommitted(&self) -> Result<(), VfsError> {
+    pub fn record_uncommitted(&self) -> Result<()> {
         let mut first = Ok(());
         for node in self.nodes.all() {
             let kept = self.record_node(&node);
@@ -565,7 +565,7 @@ impl Committer {
         first
     }
 
-    fn record_node(&self, node: &Arc<Node>) -> Result<(), VfsError> {
+    fn record_node(&self, node: &Arc<Node>) -> Result<()> {
         let mut state = node.state.write();
         if !state.dirty || state.record.nlink == 0 {
             return Ok(());
@@ -581,7 +581,7 @@ impl Committer {
     /// files are committed meanwhile.
     fn commit_after_fetch(
         self: &Arc<Self>,
-        wait: BoxFuture<'static, Result<(), VfsError>>,
+        wait: BoxFuture<'static, Result<()>>,
         mut request: CommitRequest,
     ) {
         let ino = request.node.ino;

@@ -19,7 +19,7 @@ use crate::types::{BackendId, Block, Cid, Ino, Timestamp};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::shared::Shared;
@@ -68,24 +68,20 @@ impl ContentBuilder {
         &self,
         rebuild: &Rebuild<'_>,
         numbers: Vec<u32>,
-    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
+    ) -> Result<(ContentCommit, Vec<Block>)> {
         let (commit, mut nodes) = self.rebuild_content(rebuild, numbers)?;
         let zero_leaf = self.zeros.full(0).filter(|_| !rebuild.changes.zeros.is_empty());
         nodes.extend(zero_leaf.map(|link| Block { cid: link.cid, data: self.zeros.leaf_block() }));
         Ok((commit, nodes))
     }
 
-    pub fn store_nodes(
-        &self,
-        rebuild: &Rebuild<'_>,
-        numbers: Vec<u32>,
-    ) -> Result<ContentCommit, VfsError> {
+    pub fn store_nodes(&self, rebuild: &Rebuild<'_>, numbers: Vec<u32>) -> Result<ContentCommit> {
         let (commit, nodes) = self.changed_nodes(rebuild, numbers)?;
         self.store.append(&nodes)?;
         Ok(commit)
     }
 
-    pub fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link, VfsError> {
+    pub fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link> {
         self.store.admit(bytes.len() as u64, self.budget.owed_bytes())?;
         self.count_hashed(bytes.len() as u64);
         let (link, block) = leaf(&self.options.profile, &bytes);
@@ -108,7 +104,7 @@ impl ContentBuilder {
         &self,
         &Rebuild { ino, record, original_size, size, changes }: &Rebuild<'_>,
         numbers: Vec<u32>,
-    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
+    ) -> Result<(ContentCommit, Vec<Block>)> {
         let profile = self.options.profile;
         let base = match &record.content {
             Some(root) if record.profile.is_empty() => {
@@ -183,7 +179,7 @@ impl ContentBuilder {
         old: Option<&Link>,
         changes: &Changed,
         size: u64,
-    ) -> Result<u64, VfsError> {
+    ) -> Result<u64> {
         let chunk = u64::from(self.options.profile.chunk_size);
         let of_leaves = changes.leaves.values().filter(|link| self.zeros.covers(link));
         let of_runs = changes.zeros.iter().map(|run| (run.end - run.start) * chunk);
@@ -252,7 +248,7 @@ impl ContentBuilder {
         record: &InodeRecord,
         content: &GraftContent,
         mtime: Timestamp,
-    ) -> Result<ContentCommit, VfsError> {
+    ) -> Result<ContentCommit> {
         let numbers = self.policies.policy_numbers(ino, record)?;
         // If the holes cannot be counted, assume none; the figure may be too low.
         let all = 0..content.link.size;

@@ -23,7 +23,7 @@ use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeTable;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
@@ -54,7 +54,7 @@ component! {
 
 impl CrashRecovery {
     /// Stages every chain that has saved patches. Needs no backend, and can be repeated after a crash.
-    pub fn replay_patches(&self) -> Result<(), VfsError> {
+    pub fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains =
             if patches.is_empty() { Vec::new() } else { self.namespace.chains.staged_chains()? };
@@ -81,7 +81,7 @@ impl CrashRecovery {
 
     /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means that
     /// no further patches will turn up, so the others are adopted as they are.
-    pub fn repair_held_files(&self, is_final: bool) -> Result<(), VfsError> {
+    pub fn repair_held_files(&self, is_final: bool) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains = self.namespace.chains.staged_chains()?;
         for ino in self.stranded.held() {
@@ -113,7 +113,7 @@ impl CrashRecovery {
         chain: &Chain,
         staged: &StagedRecord,
         patches: &SavedPatches,
-    ) -> Result<bool, VfsError> {
+    ) -> Result<bool> {
         let saved = patches.of(chain.id).len() as u64;
         if Staging::has_bytes(&staged.pages) || saved == 0 || saved + 1 < chain.patches {
             return Ok(false);
@@ -133,7 +133,7 @@ impl CrashRecovery {
         chain: &Chain,
         staged: &StagedRecord,
         patches: &SavedPatches,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         let replayed = self.replay_chain(ino, chain, patches)?;
         let ranges = patches.of(chain.id).iter().flat_map(|saved| &saved.edit.ranges);
         let difference = match self.is_staged_as(ino, staged, &replayed, ranges) {
@@ -161,7 +161,7 @@ impl CrashRecovery {
         staged: &StagedRecord,
         expected: &Staging,
         ranges: impl Iterator<Item = &'r Range<u64>>,
-    ) -> Result<bool, VfsError> {
+    ) -> Result<bool> {
         let inode = self.namespace.inode(ino)?;
         let sizes = (staged.size, staged.base_size, inode.size);
         let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options())?;
@@ -181,12 +181,7 @@ impl CrashRecovery {
         Ok(local.len() == expected.len())
     }
 
-    fn replay_chain(
-        &self,
-        ino: Ino,
-        chain: &Chain,
-        patches: &SavedPatches,
-    ) -> Result<Staging, VfsError> {
+    fn replay_chain(&self, ino: Ino, chain: &Chain, patches: &SavedPatches) -> Result<Staging> {
         let inode = self.namespace.inode(ino)?;
         let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
         let base = self.reader.base_of(&inode, inode.size);
@@ -211,7 +206,7 @@ impl CrashRecovery {
         Ok(staging)
     }
 
-    fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<(), VfsError> {
+    fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<()> {
         let staged = StagedRecord {
             size: staging.len(),
             base: self.namespace.inode(ino)?.content,
@@ -223,7 +218,7 @@ impl CrashRecovery {
     }
 
     /// Replaces the content `lost` of an inode by its previous one.
-    pub fn roll_back(&self, ino: Ino, lost: &Cid) -> Result<Rollback, VfsError> {
+    pub fn roll_back(&self, ino: Ino, lost: &Cid) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
         let mut state = node.state.write();
         let inode = self.namespace.inode(ino)?;
@@ -251,7 +246,7 @@ impl CrashRecovery {
 
     /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,
     /// or their row or staging file is damaged.
-    pub fn has_stranded_bytes(&self) -> Result<bool, VfsError> {
+    pub fn has_stranded_bytes(&self) -> Result<bool> {
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
         self.stranded
             .exist(|| Ok(self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino))))
@@ -263,7 +258,7 @@ impl CrashRecovery {
     }
 
     /// Adopts the staged data that a crash left, and queues it for commit.
-    pub fn adopt_staged(&self) -> Result<(), VfsError> {
+    pub fn adopt_staged(&self) -> Result<()> {
         let mut repairable = Vec::new();
         if self.checkpointer.has_unread_journal() {
             repairable
@@ -288,7 +283,7 @@ impl CrashRecovery {
         ino: Ino,
         staged: &StagedRecord,
         is_repairable: bool,
-    ) -> Result<Option<SegmentId>, VfsError> {
+    ) -> Result<Option<SegmentId>> {
         let id = Staging::id_in(&staged.pages);
         let record: InodeRecord = match self.namespace.inode(ino) {
             Ok(record) if record.content == staged.base && record.nlink > 0 => record,

@@ -12,7 +12,7 @@ use crate::store::{LocalStore, StagedPages, Staging};
 use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::locks::FileLocks;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::Result;
 use crate::vfs::handle::Handle;
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::shared::Shared;
@@ -29,7 +29,7 @@ component! {
 
 impl Flusher {
     /// Makes the staging file durable. `stat` and `open` do not wait for it.
-    pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
+    pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         self.locks.mark_busy(node, state);
         let synced = state.staging.as_mut().map_or(Ok(()), Staging::sync);
         self.locks.clear_busy(node);
@@ -38,7 +38,7 @@ impl Flusher {
     }
 
     /// Syncs the staging file for an `fsync`. A failure is latched for the file's other handles.
-    pub fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<(), VfsError> {
+    pub fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<()> {
         let node = &handle.node;
         let synced = self.sync_staging(node, state);
         synced.inspect_err(|error| {
@@ -52,16 +52,13 @@ impl Flusher {
     ///
     /// # Errors
     /// Fails if the metadata cannot be flushed.
-    pub fn persist(&self) -> Result<(), VfsError> {
+    pub fn persist(&self) -> Result<()> {
         self.persisting(|| Ok(self.namespace.engine().persist()?))
     }
 
     /// Runs `persist`, which makes all metadata durable, then removes the staging files that the
     /// metadata no longer references.
-    pub fn persisting<T>(
-        &self,
-        persist: impl FnOnce() -> Result<T, VfsError>,
-    ) -> Result<T, VfsError> {
+    pub fn persisting<T>(&self, persist: impl FnOnce() -> Result<T>) -> Result<T> {
         let mut unnamed = Vec::new();
         for aside in self.store.take_aside() {
             let header = self.namespace.staged_page(aside.ino, Staging::HEADER_LEAF);
@@ -94,7 +91,7 @@ impl Flusher {
     }
 
     /// Writes the file's staged record to the metadata.
-    pub fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
+    pub fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         let ino = node.ino;
         let Some(staging) = &mut state.staging else { return Ok(()) };
         let size = staging.len();

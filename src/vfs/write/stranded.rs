@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::types::Ino;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 
 #[derive(Default)]
 pub(crate) struct StrandedFiles {
@@ -20,7 +20,7 @@ pub(crate) struct StrandedFiles {
 
 impl StrandedFiles {
     /// Returns the result of `scan`, which is skipped once it has found nothing.
-    pub fn exist(&self, scan: impl FnOnce() -> Result<bool, VfsError>) -> Result<bool, VfsError> {
+    pub fn exist(&self, scan: impl FnOnce() -> Result<bool>) -> Result<bool> {
         if self.is_clear.load(Ordering::Relaxed) {
             return Ok(false);
         }
@@ -42,7 +42,7 @@ impl StrandedFiles {
     }
 
     /// Fails if `ino` is held, or with `None` if any file is.
-    pub fn refuse_held(&self, ino: Option<Ino>) -> Result<(), VfsError> {
+    pub fn refuse_held(&self, ino: Option<Ino>) -> Result<()> {
         let held = self.held.lock();
         if ino.map_or(held.is_empty(), |ino| !held.contains(&ino)) {
             return Ok(());

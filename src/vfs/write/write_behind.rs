@@ -26,7 +26,7 @@ use crate::types::{Checksum, SegmentId, sha256};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -77,7 +77,7 @@ impl LeafHasher {
     }
 
     /// Starts the hashing threads, which end when the filesystem is dropped.
-    pub fn start(self: &Arc<Self>) -> Result<(), VfsError> {
+    pub fn start(self: &Arc<Self>) -> Result<()> {
         let weak = Arc::downgrade(self);
         let hash = move |ranges: &[LeafRange]| {
             if let Some(hasher) = weak.upgrade() {
@@ -205,7 +205,7 @@ impl LeafHasher {
         staging: &Staging,
         dirty: &[u64],
         known: &BTreeMap<u64, LeafHash>,
-    ) -> Result<Vec<HashedLeaf>, VfsError> {
+    ) -> Result<Vec<HashedLeaf>> {
         let mut all = Vec::with_capacity(dirty.len());
         let mut unknown = Vec::new();
         for &index in dirty {
@@ -232,7 +232,7 @@ impl LeafHasher {
         Ok(all)
     }
 
-    fn hash_batch(&self, staging: &Staging, indexes: &[u64]) -> Result<Vec<HashedLeaf>, VfsError> {
+    fn hash_batch(&self, staging: &Staging, indexes: &[u64]) -> Result<Vec<HashedLeaf>> {
         let profile = &self.options.profile;
         let leaf_size = u64::from(profile.chunk_size);
         let mut buffers = Vec::with_capacity(indexes.len());

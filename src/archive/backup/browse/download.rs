@@ -15,7 +15,7 @@ use tar::{Builder, EntryType, Header};
 
 use super::{Browser, Visit, Walk};
 use crate::archive::backup::Progress;
-use crate::archive::backup::error::BackupError;
+use crate::archive::backup::error::{BackupError, Result};
 use crate::archive::backup::manifest::Entry;
 use crate::archive::backup::reader::{FileWalk, Piece, leaf_content, missing};
 use crate::content::unescape_name;
@@ -69,7 +69,7 @@ impl<'d, 't> Download<'d, 't> {
         browser: &'d mut Browser<'t>,
         out: &'d mut dyn Write,
         progress: Progress<'d>,
-    ) -> Result<Self, BackupError> {
+    ) -> Result<Self> {
         let window = tempfile::tempfile()?;
         Ok(Self {
             browser,
@@ -83,13 +83,13 @@ impl<'d, 't> Download<'d, 't> {
     }
 
     /// Writes the content of a regular file.
-    pub fn file(mut self, entry: &Entry) -> Result<(), BackupError> {
+    pub fn file(mut self, entry: &Entry) -> Result<()> {
         self.append_content(entry)?;
         self.flush()
     }
 
     /// Writes an archive that has `top` under `name`.
-    pub fn tar(mut self, name: &[u8], top: Entry) -> Result<(), BackupError> {
+    pub fn tar(mut self, name: &[u8], top: Entry) -> Result<()> {
         let mut walk = Walk::new(name, top);
         while let Some(visit) = walk.step(self.browser)? {
             let entry = match visit {
@@ -112,7 +112,7 @@ impl<'d, 't> Download<'d, 't> {
         self.flush()
     }
 
-    fn append_content(&mut self, entry: &Entry) -> Result<(), BackupError> {
+    fn append_content(&mut self, entry: &Entry) -> Result<()> {
         if entry.size == 0 {
             return Ok(());
         }
@@ -130,12 +130,12 @@ impl<'d, 't> Download<'d, 't> {
         Ok(())
     }
 
-    fn append(&mut self, data: &[u8]) -> Result<(), BackupError> {
+    fn append(&mut self, data: &[u8]) -> Result<()> {
         self.window.write_all_at(data, self.window_bytes)?;
         self.advance(data.len() as u64)
     }
 
-    fn advance(&mut self, bytes: u64) -> Result<(), BackupError> {
+    fn advance(&mut self, bytes: u64) -> Result<()> {
         self.window_bytes = self.window_bytes.saturating_add(bytes);
         if self.window_bytes >= WINDOW_BYTES || self.gaps.len() >= WINDOW_LEAVES {
             self.flush()?;
@@ -144,7 +144,7 @@ impl<'d, 't> Download<'d, 't> {
     }
 
     /// Fills the gaps of the window, and sends it.
-    fn flush(&mut self) -> Result<(), BackupError> {
+    fn flush(&mut self) -> Result<()> {
         let reader = &mut self.browser.reader;
         let mut read = BTreeSet::new();
         while let Some(wanted) = self.gaps.keys().next().copied() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, Row};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::backup::error::BackupError;
+use crate::archive::backup::error::Result;
 use crate::archive::backup::manifest::{Entry, Problems};
 use crate::types::{cid, hex};
 
@@ -126,7 +126,7 @@ pub(super) struct Step {
 }
 
 impl Step {
-    fn of_row(row: &Row<'_>) -> Result<Self, BackupError> {
+    fn of_row(row: &Row<'_>) -> Result<Self> {
         Ok(Self {
             id: row.get(0)?,
             path: row.get(2)?,
@@ -137,7 +137,7 @@ impl Step {
         })
     }
 
-    pub fn load(db: &Connection, id: i64) -> Result<Self, BackupError> {
+    pub fn load(db: &Connection, id: i64) -> Result<Self> {
         let mut select = db.prepare_cached("SELECT * FROM steps WHERE id = ?")?;
         select.query_row([id], |row| Ok(Self::of_row(row)))?
     }
@@ -146,8 +146,8 @@ impl Step {
     pub fn each(
         db: &Connection,
         condition: &str,
-        visit: &mut dyn FnMut(Self) -> Result<(), BackupError>,
-    ) -> Result<(), BackupError> {
+        visit: &mut dyn FnMut(Self) -> Result<()>,
+    ) -> Result<()> {
         let mut select = db.prepare(&format!("SELECT * FROM steps WHERE {condition}"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {

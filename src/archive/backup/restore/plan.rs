@@ -11,7 +11,7 @@ use rusqlite::{OptionalExtension, params};
 use super::job::{OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
 use super::selection::Selection;
 use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::error::{BackupError, Result, catch_damage};
 use crate::archive::backup::index::Index;
 use crate::archive::backup::manifest::{Entry, Manifest, Problems, join};
 use crate::archive::backup::reader::{Listing, Piece, Reader, leaf_content};
@@ -84,7 +84,7 @@ struct Planner<'p, 't> {
 
 impl Planner<'_, '_> {
     /// Returns whether an existing file has the entry's content.
-    fn has_content(&mut self, place: &Path, entry: &Entry) -> Result<bool, BackupError> {
+    fn has_content(&mut self, place: &Path, entry: &Entry) -> Result<bool> {
         let Ok(file) = File::open(place) else { return Ok(false) };
         let (mut same, mut undecided) = (true, Vec::new());
         self.reader.pieces(entry.node_cid()?, entry.size, &mut |_, piece| {
@@ -112,7 +112,7 @@ impl Planner<'_, '_> {
         Ok(same)
     }
 
-    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found, BackupError> {
+    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found> {
         let place = self.options.place(path);
         let Some(metadata) = if_exists(fs::symlink_metadata(&place))? else {
             return Ok(Found::Nothing);
@@ -139,11 +139,7 @@ impl Planner<'_, '_> {
     }
 
     /// Returns the path to restore an entry to and its state, or `None` if it is left out.
-    fn resolve(
-        &mut self,
-        path: Vec<u8>,
-        entry: &Entry,
-    ) -> Result<Option<(Vec<u8>, Found)>, BackupError> {
+    fn resolve(&mut self, path: Vec<u8>, entry: &Entry) -> Result<Option<(Vec<u8>, Found)>> {
         let found = self.inspect(&path, entry)?;
         match (found, self.options.on_conflict) {
             (Found::Nothing | Found::Same, _) | (Found::OtherFile, OnConflict::Overwrite) => {
@@ -170,13 +166,7 @@ impl Planner<'_, '_> {
         Ok(None)
     }
 
-    fn add_step(
-        &self,
-        kind: StepKind,
-        path: &[u8],
-        entry: &Entry,
-        found: Found,
-    ) -> Result<i64, BackupError> {
+    fn add_step(&self, kind: StepKind, path: &[u8], entry: &Entry, found: Found) -> Result<i64> {
         let sql = "INSERT INTO steps VALUES (NULL, ?, ?, ?, NULL, ?, 0)";
         let row = params![kind as u8, path, serde_json::to_vec(entry)?, found == Found::OtherFile];
         Ok(self.reader.index.db.prepare_cached(sql)?.insert(row)?)
@@ -193,7 +183,7 @@ impl Planner<'_, '_> {
         path: Vec<u8>,
         entry: &Entry,
         found: Found,
-    ) -> Result<Frame, BackupError> {
+    ) -> Result<Frame> {
         let listing = self.reader.listing(entry)?;
         let exists = found == Found::Same;
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
@@ -210,7 +200,7 @@ impl Planner<'_, '_> {
         entry: &Entry,
         found: Found,
         priority: bool,
-    ) -> Result<(), BackupError> {
+    ) -> Result<()> {
         let db = &self.reader.index.db;
         let link = entry.link.map(|link| link.to_string());
         let sql = "SELECT path FROM links WHERE link = ?";
@@ -249,7 +239,7 @@ impl Planner<'_, '_> {
         entry: &Entry,
         found: Found,
         priority: bool,
-    ) -> Result<(), BackupError> {
+    ) -> Result<()> {
         let root = entry.node_cid()?;
         let leftover = temporary(&self.options.place(path), entry);
         // Only a file of this user is continued. Another user could still have theirs open.
@@ -289,12 +279,7 @@ impl Planner<'_, '_> {
     }
 
     /// Plans one entry of `parent`. Returns its frame if it is a directory to enter.
-    fn plan_entry(
-        &mut self,
-        parent: &Frame,
-        name: &Name,
-        entry: &Entry,
-    ) -> Result<Option<Frame>, BackupError> {
+    fn plan_entry(&mut self, parent: &Frame, name: &Name, entry: &Entry) -> Result<Option<Frame>> {
         let options = self.options;
         let source = join(&parent.source, name.as_bytes());
         let is_directory = entry.kind == FileKind::Directory;
@@ -313,7 +298,7 @@ impl Planner<'_, '_> {
     }
 
     /// Records an error that affects only `source`, and returns any other.
-    fn confine(&mut self, source: &[u8], error: BackupError) -> Result<(), BackupError> {
+    fn confine(&mut self, source: &[u8], error: BackupError) -> Result<()> {
         match error {
             BackupError::Damaged(reason) => self.report.damaged.add(source, reason),
             BackupError::Io(error) if is_about_one_name(&error) => {
@@ -347,7 +332,7 @@ pub(super) fn plan(
     is_fresh: bool,
     report: &mut Restored,
     progress: Progress<'_>,
-) -> Result<(), BackupError> {
+) -> Result<()> {
     reader.index.db.execute_batch(SCHEMA)?;
     let (selection, unknown) = Selection::resolve(reader, &manifest.root, &options.include)?;
     if let Some(path) = unknown {

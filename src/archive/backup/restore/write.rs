@@ -15,7 +15,7 @@ use super::attributes;
 use super::job::{Options, Restored, Step, StepKind, temporary};
 use super::plan::is_about_one_name;
 use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::error::{BackupError, Result, catch_damage};
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::content::{inline_block, unescape_name};
 use crate::metadata::InodeFlags;
@@ -27,7 +27,7 @@ use crate::types::{Block, Cid, FileKind, cid, printable};
 const IN_PROGRESS: &str = ".cairn-restore-in-progress-5d0c7e1a9b";
 
 /// Returns whether the destination is new or empty, or was so when an interrupted restore began.
-pub(super) fn is_fresh(destination: &Path) -> Result<bool, BackupError> {
+pub(super) fn is_fresh(destination: &Path) -> Result<bool> {
     match fs::read_dir(destination) {
         Ok(mut entries) => Ok(entries.next().is_none() || destination.join(IN_PROGRESS).exists()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
@@ -65,7 +65,7 @@ struct Writer<'w, 'p> {
 
 impl Writer<'_, '_> {
     /// Records a failure that affects only one name, and returns any other.
-    fn confine(&mut self, path: &[u8], result: io::Result<()>) -> Result<(), BackupError> {
+    fn confine(&mut self, path: &[u8], result: io::Result<()>) -> Result<()> {
         match result {
             Err(error) if is_about_one_name(&error) => {
                 self.report.failed.add(path, error);
@@ -79,7 +79,7 @@ impl Writer<'_, '_> {
         }
     }
 
-    fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<(), BackupError> {
+    fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
         let place = self.options.place(&step.path);
         let is_there = step.path.is_empty() || place.symlink_metadata().is_ok_and(|m| m.is_dir());
         let made = if is_there {
@@ -101,7 +101,7 @@ impl Writer<'_, '_> {
     }
 
     /// Opens the temporary file of a step, and creates it on first use.
-    fn open_file(&mut self, db: &Connection, step: &Step) -> Result<io::Result<File>, BackupError> {
+    fn open_file(&mut self, db: &Connection, step: &Step) -> Result<io::Result<File>> {
         let path = temporary(&self.options.place(&step.path), &step.entry);
         let is_first =
             db.prepare_cached("INSERT OR IGNORE INTO started VALUES (?)")?.execute([step.id])? == 1;
@@ -124,11 +124,7 @@ impl Writer<'_, '_> {
     }
 
     /// Returns a step with its temporary file, which may still be open.
-    fn file_of(
-        &mut self,
-        db: &Connection,
-        id: i64,
-    ) -> Result<(Step, io::Result<File>), BackupError> {
+    fn file_of(&mut self, db: &Connection, id: i64) -> Result<(Step, io::Result<File>)> {
         if let Some((step, file)) = self.open.take().filter(|(step, _)| step.id == id) {
             return Ok((step, Ok(file)));
         }
@@ -156,7 +152,7 @@ impl Writer<'_, '_> {
     }
 
     /// Drops the rest of a file's work, and its temporary file.
-    fn abandon(&mut self, db: &Connection, step: &Step) -> Result<(), BackupError> {
+    fn abandon(&mut self, db: &Connection, step: &Step) -> Result<()> {
         db.execute("DELETE FROM wants WHERE step = ?", [step.id])?;
         db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
         let path = temporary(&self.options.place(&step.path), &step.entry);
@@ -167,7 +163,7 @@ impl Writer<'_, '_> {
     }
 
     /// Writes a block to every range that wants it, and completes the files that then lack nothing.
-    fn deliver(&mut self, db: &Connection, block: &Block) -> Result<(), BackupError> {
+    fn deliver(&mut self, db: &Connection, block: &Block) -> Result<()> {
         let key = cid::bytes(&block.cid);
         let next = "SELECT step, offset, len FROM wants WHERE cid = ? LIMIT 1";
         let mut content = None;
@@ -218,7 +214,7 @@ impl Writer<'_, '_> {
 
     /// Reads the parts that hold a wanted block of at least this priority. A block that is damaged
     /// in one part stays wanted, and is then taken from the next.
-    fn read_parts(&mut self, reader: &mut Reader<'_>, priority: bool) -> Result<(), BackupError> {
+    fn read_parts(&mut self, reader: &mut Reader<'_>, priority: bool) -> Result<()> {
         let holders = "SELECT DISTINCT part FROM wants JOIN blocks USING (cid) WHERE priority >= ?
                        ORDER BY part";
         let parts: Vec<u32> = (reader.index.db.prepare(holders)?)
@@ -237,7 +233,7 @@ impl Writer<'_, '_> {
     }
 
     /// Writes the blocks that are inlined in their CIDs, and gives up the files that need any other.
-    fn settle_remaining(&mut self, reader: &Reader<'_>) -> Result<(), BackupError> {
+    fn settle_remaining(&mut self, reader: &Reader<'_>) -> Result<()> {
         while let Some((key, id)) =
             (reader.index.db.prepare_cached("SELECT cid, step FROM wants LIMIT 1")?)
                 .query_row([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get(1)?)))
@@ -258,7 +254,7 @@ impl Writer<'_, '_> {
     }
 
     /// Creates a link, an empty file or a special file.
-    fn make_name(&mut self, db: &Connection, step: &Step) -> Result<(), BackupError> {
+    fn make_name(&mut self, db: &Connection, step: &Step) -> Result<()> {
         let lost = "SELECT 1 FROM abandoned WHERE path = ?";
         if let Some(origin) = &step.origin
             && db.prepare_cached(lost)?.exists([origin])?
@@ -305,7 +301,7 @@ pub(super) fn write(
     is_fresh: bool,
     report: &mut Restored,
     progress: Progress<'_>,
-) -> Result<(), BackupError> {
+) -> Result<()> {
     let top = &options.destination;
     fs::create_dir_all(top).map_err(BackupError::at(top))?;
     // The final mode may forbid opening the directory.

@@ -13,7 +13,7 @@ use tempfile::NamedTempFile;
 
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
-use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::error::{BackupError, Result, catch_damage};
 use crate::backends::NoMarker;
 use crate::backends::{self, Backend, BackendSpec, ErrorKind, Topic, wrap};
 use crate::content::{Profile, import_file, parse_node};
@@ -44,7 +44,7 @@ pub(super) struct BackendStore {
 
 impl BackendStore {
     /// Opens the target at a backend's address, in whichever layout it has.
-    pub fn open(url: &str, create: bool) -> Result<Box<dyn Store>, BackupError> {
+    pub fn open(url: &str, create: bool) -> Result<Box<dyn Store>> {
         let spec = BackendSpec::parse(url, &[]).map_err(|e| BackupError::Usage(e.to_string()))?;
         let opened = match backends::open::open_with_folder(&spec) {
             (Ok(backend), _) => Ok(backend),
@@ -80,7 +80,7 @@ impl BackendStore {
     }
 
     /// Downloads an object. With `is_lenient`, a damaged leaf becomes zeros.
-    fn download(&self, name: &str, is_lenient: bool) -> Result<File, BackupError> {
+    fn download(&self, name: &str, is_lenient: bool) -> Result<File> {
         let missing = || BackupError::Damaged("the object is missing".into());
         let mut leaves = self.blocks(self.root_of(name)?.ok_or_else(missing)?)?;
         leaves.retain(|id| id.codec() == cid::RAW);
@@ -102,7 +102,7 @@ impl BackendStore {
         Ok(file)
     }
 
-    fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackupError> {
+    fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let names = self.bridge.block_on(self.backend.names(prefix))?;
         if prefix.strip_prefix(PREFIX) == Some("parts/") {
             self.parts.store(names.len(), Ordering::Relaxed);
@@ -110,12 +110,12 @@ impl BackendStore {
         Ok(names)
     }
 
-    fn root_of(&self, name: &str) -> Result<Option<Cid>, BackupError> {
+    fn root_of(&self, name: &str) -> Result<Option<Cid>> {
         let name = format!("{PREFIX}{name}");
         Ok(self.names(&name)?.into_iter().find(|(found, _)| *found == name).map(|(_, root)| root))
     }
 
-    async fn block(&self, cid: Cid) -> Result<Bytes, BackupError> {
+    async fn block(&self, cid: Cid) -> Result<Bytes> {
         let block = match self.backend.get(&cid, None).await {
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
                 return Err(BackupError::Damaged(error.message));
@@ -129,7 +129,7 @@ impl BackendStore {
     }
 
     /// Returns the blocks of an object: each node before its children, and the leaves in order.
-    fn blocks(&self, root: Cid) -> Result<Vec<Cid>, BackupError> {
+    fn blocks(&self, root: Cid) -> Result<Vec<Cid>> {
         let (mut blocks, mut stack) = (Vec::new(), vec![root]);
         while let Some(id) = stack.pop() {
             blocks.push(id);
@@ -142,17 +142,17 @@ impl BackendStore {
     }
 
     /// Like [`Self::blocks`], but a damaged object yields only its root.
-    fn known_blocks(&self, root: Cid) -> Result<Vec<Cid>, BackupError> {
+    fn known_blocks(&self, root: Cid) -> Result<Vec<Cid>> {
         Ok(catch_damage(self.blocks(root))?.unwrap_or_else(|_| vec![root]))
     }
 }
 
 impl Store for BackendStore {
-    fn stage(&self) -> Result<NamedTempFile, BackupError> {
+    fn stage(&self) -> Result<NamedTempFile> {
         temporary_file()
     }
 
-    fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError> {
+    fn commit(&self, name: &str, file: NamedTempFile) -> Result<()> {
         if name.starts_with("parts/") && self.parts.fetch_add(1, Ordering::Relaxed) >= MAX_PARTS {
             let text = format!(
                 "a target on a backend holds at most {MAX_PARTS} parts\nhint: prune it, or use a \
@@ -162,7 +162,7 @@ impl Store for BackendStore {
         }
         let mut file = file.into_file();
         file.rewind()?;
-        let upload = |batch: &[Block]| -> Result<(), BackupError> {
+        let upload = |batch: &[Block]| -> Result<()> {
             Ok(self.bridge.block_on(self.backend.put_many(batch))?)
         };
         let mut batch = Vec::new();
@@ -177,21 +177,21 @@ impl Store for BackendStore {
         Ok(self.bridge.block_on(self.backend.put_name(&format!("{PREFIX}{name}"), &link.cid))?)
     }
 
-    fn get(&self, name: &str) -> Result<File, BackupError> {
+    fn get(&self, name: &str) -> Result<File> {
         self.download(name, false)
     }
 
-    fn get_damaged(&self, name: &str) -> Result<File, BackupError> {
+    fn get_damaged(&self, name: &str) -> Result<File> {
         self.download(name, true)
     }
 
-    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+    fn list(&self, folder: &str) -> Result<Vec<String>> {
         let prefix = format!("{PREFIX}{folder}/");
         let names = self.names(&prefix)?;
         Ok(names.iter().filter_map(|(name, _)| Some(name.strip_prefix(&prefix)?.into())).collect())
     }
 
-    fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+    fn delete(&self, names: &[String]) -> Result<()> {
         let mut unused = Vec::new();
         for name in names {
             if let Some(root) = self.root_of(name)? {
@@ -219,7 +219,7 @@ impl Store for BackendStore {
         Ok(batches.try_for_each(|batch| self.bridge.block_on(self.backend.delete_many(batch)))?)
     }
 
-    fn claim(&self) -> Result<(), BackupError> {
+    fn claim(&self) -> Result<()> {
         if self.names("volumes/")?.iter().any(|(name, _)| name != GC_GUARD) {
             return Err(BackupError::Usage(format!(
                 "{} is a backend of a volume\nhint: give the backups a folder or bucket of their own",
@@ -231,7 +231,7 @@ impl Store for BackendStore {
         Ok(self.bridge.block_on(self.backend.put_name(GC_GUARD, &guard.cid))?)
     }
 
-    fn reclaim(&self) -> Result<(), BackupError> {
+    fn reclaim(&self) -> Result<()> {
         while self.bridge.block_on(self.backend.compact())? {}
         Ok(())
     }

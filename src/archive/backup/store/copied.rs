@@ -9,7 +9,7 @@ use std::time::Duration;
 use tempfile::NamedTempFile;
 
 use super::object::{Store, is_stray, temporary_file};
-use crate::archive::backup::error::BackupError;
+use crate::archive::backup::error::{BackupError, Result};
 use crate::backends::{BackendError, PlainFolder};
 use crate::runtime::Bridge;
 
@@ -28,7 +28,7 @@ pub(super) struct CopiedStore {
 
 impl CopiedStore {
     /// Returns `None` unless the folder holds a target.
-    pub fn open(folder: Arc<dyn PlainFolder>) -> Result<Option<Self>, BackupError> {
+    pub fn open(folder: Arc<dyn PlainFolder>) -> Result<Option<Self>> {
         let store = Self { folder, bridge: Bridge::start(2)? };
         let is_target = store.list("config")?.iter().any(|name| name == "target.json")
             || store.list("spare")?.iter().any(|name| name == "target.json");
@@ -39,7 +39,7 @@ impl CopiedStore {
         &self,
         bytes: u64,
         request: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, BackupError> {
+    ) -> Result<T> {
         let deadline = CALL_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
         let response = self.bridge.wait_unless_stalled(deadline, request);
         Ok(response
@@ -48,11 +48,11 @@ impl CopiedStore {
 }
 
 impl Store for CopiedStore {
-    fn stage(&self) -> Result<NamedTempFile, BackupError> {
+    fn stage(&self) -> Result<NamedTempFile> {
         temporary_file()
     }
 
-    fn commit(&self, name: &str, mut file: NamedTempFile) -> Result<(), BackupError> {
+    fn commit(&self, name: &str, mut file: NamedTempFile) -> Result<()> {
         let len = file.as_file().metadata()?.len();
         let mut data = Vec::new();
         if len > MAX_FILE_BYTES {
@@ -65,7 +65,7 @@ impl Store for CopiedStore {
         self.call(len, self.folder.write(name, data.into()))
     }
 
-    fn get(&self, name: &str) -> Result<File, BackupError> {
+    fn get(&self, name: &str) -> Result<File> {
         let missing = || BackupError::Damaged("the file is missing".into());
         let len = self.call(0, self.folder.length(name))?.ok_or_else(missing)?;
         let mut file = temporary_file()?.into_file();
@@ -77,22 +77,22 @@ impl Store for CopiedStore {
         Ok(file)
     }
 
-    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+    fn list(&self, folder: &str) -> Result<Vec<String>> {
         let mut names = self.call(0, self.folder.list(folder))?;
         names.retain(|name| !is_stray(name));
         names.sort_unstable();
         Ok(names)
     }
 
-    fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+    fn delete(&self, names: &[String]) -> Result<()> {
         names.iter().try_for_each(|name| self.call(0, self.folder.delete(name)))
     }
 
-    fn claim(&self) -> Result<(), BackupError> {
+    fn claim(&self) -> Result<()> {
         Ok(())
     }
 
-    fn reclaim(&self) -> Result<(), BackupError> {
+    fn reclaim(&self) -> Result<()> {
         self.delete(&self.list("tmp")?.iter().map(|name| format!("tmp/{name}")).collect::<Vec<_>>())
     }
 }

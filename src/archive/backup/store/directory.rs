@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
 use super::object::{Store, is_stray};
-use crate::archive::backup::error::BackupError;
+use crate::archive::backup::error::{BackupError, Result};
 use crate::runtime::if_exists;
 use crate::types::printable;
 
@@ -22,7 +22,7 @@ pub(super) struct DirectoryStore {
     root: PathBuf,
 }
 
-fn sync_directory(path: &Path) -> Result<(), BackupError> {
+fn sync_directory(path: &Path) -> Result<()> {
     match File::open(path).and_then(|directory| directory.sync_all()) {
         // Some network filesystems cannot sync a directory.
         Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
@@ -31,7 +31,7 @@ fn sync_directory(path: &Path) -> Result<(), BackupError> {
 }
 
 /// Creates one directory, but never its parents: they may be the mountpoint of an absent disk.
-fn ensure_directory(path: &Path) -> Result<(), BackupError> {
+fn ensure_directory(path: &Path) -> Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => path.parent().map_or(Ok(()), sync_directory),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
@@ -40,7 +40,7 @@ fn ensure_directory(path: &Path) -> Result<(), BackupError> {
 }
 
 impl DirectoryStore {
-    pub fn open(root: &Path, create: bool) -> Result<Self, BackupError> {
+    pub fn open(root: &Path, create: bool) -> Result<Self> {
         let required = if create { root.parent().unwrap_or(root) } else { root };
         if !required.try_exists().map_err(BackupError::at(required))? {
             return Err(BackupError::NotFound(format!(
@@ -54,7 +54,7 @@ impl DirectoryStore {
         Ok(Self { root: root.to_owned() })
     }
 
-    fn remove(&self, name: &str) -> Result<(), BackupError> {
+    fn remove(&self, name: &str) -> Result<()> {
         let path = self.root.join(name);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -65,14 +65,14 @@ impl DirectoryStore {
 }
 
 impl Store for DirectoryStore {
-    fn stage(&self) -> Result<NamedTempFile, BackupError> {
+    fn stage(&self) -> Result<NamedTempFile> {
         let staging = self.root.join(STAGING);
         ensure_directory(&staging)?;
         let file = tempfile::Builder::new().prefix("cairn-").tempfile_in(&staging);
         file.map_err(BackupError::at(&staging))
     }
 
-    fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError> {
+    fn commit(&self, name: &str, file: NamedTempFile) -> Result<()> {
         let path = self.root.join(name);
         let folder = path.parent().unwrap_or(&self.root);
         ensure_directory(folder)?;
@@ -81,7 +81,7 @@ impl Store for DirectoryStore {
         sync_directory(folder)
     }
 
-    fn get(&self, name: &str) -> Result<File, BackupError> {
+    fn get(&self, name: &str) -> Result<File> {
         let path = self.root.join(name);
         File::open(&path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => BackupError::Damaged("the file is missing".into()),
@@ -89,7 +89,7 @@ impl Store for DirectoryStore {
         })
     }
 
-    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+    fn list(&self, folder: &str) -> Result<Vec<String>> {
         let path = self.root.join(folder);
         let Some(entries) = if_exists(fs::read_dir(&path)).map_err(BackupError::at(&path))? else {
             return Ok(Vec::new());
@@ -101,12 +101,12 @@ impl Store for DirectoryStore {
         Ok(names)
     }
 
-    fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+    fn delete(&self, names: &[String]) -> Result<()> {
         names.iter().try_for_each(|name| self.remove(name))
     }
 
     /// An empty file needs no data block, so a full disk can still be locked and pruned.
-    fn put_marker(&self, name: &str) -> Result<(), BackupError> {
+    fn put_marker(&self, name: &str) -> Result<()> {
         let path = self.root.join(name);
         let folder = path.parent().unwrap_or(&self.root);
         ensure_directory(folder)?;
@@ -115,7 +115,7 @@ impl Store for DirectoryStore {
         sync_directory(folder)
     }
 
-    fn claim(&self) -> Result<(), BackupError> {
+    fn claim(&self) -> Result<()> {
         match self.list("")?.iter().find(|name| !TOLERATED.contains(&name.as_str())) {
             Some(name) => Err(BackupError::Usage(format!(
                 "{} is neither empty nor a backup target: it holds `{}`\nhint: name a new \
@@ -127,7 +127,7 @@ impl Store for DirectoryStore {
         }
     }
 
-    fn reclaim(&self) -> Result<(), BackupError> {
+    fn reclaim(&self) -> Result<()> {
         let mut staged = self.list(STAGING)?.into_iter().filter(|name| name.starts_with("cairn-"));
         staged.try_for_each(|name| self.remove(&format!("{STAGING}/{name}")))
     }

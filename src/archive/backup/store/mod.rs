@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::object::Store;
-use super::error::BackupError;
+use super::error::{BackupError, Result};
 use crate::backends::{BackendSpec, UrlOptions};
 use crate::types::printable;
 
@@ -27,7 +27,7 @@ pub(crate) enum Location {
 
 impl Location {
     /// Parses a path or a backend URL. A `file://` URL means the same as its path.
-    pub fn parse(text: &str) -> Result<Self, BackupError> {
+    pub fn parse(text: &str) -> Result<Self> {
         let usage = |error: &dyn fmt::Display| BackupError::Usage(error.to_string());
         let url = BackendSpec::absolute_url(text).map_err(|error| usage(&error))?;
         let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(&error))?;
@@ -35,7 +35,7 @@ impl Location {
     }
 
     /// Refuses `encrypt=1`, a setting of backends, unless the backups get keys and it is harmless.
-    pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<(), BackupError> {
+    pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<()> {
         let is_directory = matches!(Self::parse(text)?, Self::Directory(_));
         if !text.contains("://")
             || !UrlOptions::of(text).is_encrypted()
@@ -51,7 +51,7 @@ impl Location {
     }
 
     /// Opens the target's storage. With `create`, a missing directory or prefix is created.
-    pub(super) fn open(&self, create: bool) -> Result<Box<dyn Store>, BackupError> {
+    pub(super) fn open(&self, create: bool) -> Result<Box<dyn Store>> {
         Ok(match self {
             // It was written through a server, or copied from one.
             Self::Directory(path) if path.join("names/cairn-backup").is_dir() => {

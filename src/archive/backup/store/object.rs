@@ -5,7 +5,7 @@ use std::io::Write;
 
 use tempfile::NamedTempFile;
 
-use crate::archive::backup::error::BackupError;
+use crate::archive::backup::error::{BackupError, Result};
 
 /// Returns whether a file was left by a file manager, a NAS or a copy tool.
 pub(super) fn is_stray(name: &str) -> bool {
@@ -15,48 +15,48 @@ pub(super) fn is_stray(name: &str) -> bool {
 }
 
 /// Returns a local file for an object of a remote store.
-pub(super) fn temporary_file() -> Result<NamedTempFile, BackupError> {
+pub(super) fn temporary_file() -> Result<NamedTempFile> {
     NamedTempFile::with_prefix("cairn-backup-").map_err(BackupError::at(&std::env::temp_dir()))
 }
 
 /// A set of immutable objects named `FOLDER/NAME`.
 pub(crate) trait Store: Send + Sync {
     /// Returns a temporary file to fill and pass to [`Store::commit`].
-    fn stage(&self) -> Result<NamedTempFile, BackupError>;
+    fn stage(&self) -> Result<NamedTempFile>;
 
     /// Stores `file` as `name`, atomically and durably.
-    fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError>;
+    fn commit(&self, name: &str, file: NamedTempFile) -> Result<()>;
 
     /// Opens an object. A missing one is `Damaged`; an unreachable store is another error.
-    fn get(&self, name: &str) -> Result<File, BackupError>;
+    fn get(&self, name: &str) -> Result<File>;
 
     /// Like [`Store::get`], but returns as much as there is of an object that the store knows to
     /// be damaged.
-    fn get_damaged(&self, name: &str) -> Result<File, BackupError> {
+    fn get_damaged(&self, name: &str) -> Result<File> {
         self.get(name)
     }
 
     /// Returns the sorted names in `folder`, without the folder.
-    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError>;
+    fn list(&self, folder: &str) -> Result<Vec<String>>;
 
     /// Durably deletes objects in order. Missing ones are ignored.
-    fn delete(&self, names: &[String]) -> Result<(), BackupError>;
+    fn delete(&self, names: &[String]) -> Result<()>;
 
     /// Fails if the storage holds anything else, and otherwise prepares it for backups.
-    fn claim(&self) -> Result<(), BackupError>;
+    fn claim(&self) -> Result<()>;
 
     /// Frees the space of interrupted writes and deleted objects. Needs the exclusive lock.
-    fn reclaim(&self) -> Result<(), BackupError>;
+    fn reclaim(&self) -> Result<()>;
 
     /// Stores a small object.
-    fn put(&self, name: &str, data: &[u8]) -> Result<(), BackupError> {
+    fn put(&self, name: &str, data: &[u8]) -> Result<()> {
         let mut file = self.stage()?;
         file.write_all(data)?;
         self.commit(name, file)
     }
 
     /// Stores an object whose only meaning is that it exists.
-    fn put_marker(&self, name: &str) -> Result<(), BackupError> {
+    fn put_marker(&self, name: &str) -> Result<()> {
         self.put(name, format!("{name}\n").as_bytes())
     }
 

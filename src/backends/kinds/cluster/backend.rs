@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::settings::ClusterSettings;
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
@@ -72,7 +72,7 @@ impl KuboNode {
         self.id.lock().clone()
     }
 
-    async fn learn(&self) -> Result<(), BackendError> {
+    async fn learn(&self) -> Result<()> {
         if self.id().is_none() {
             let KuboIdentity { id } = self.rpc.ask("id", &[]).await?;
             *self.id.lock() = Some(id);
@@ -111,10 +111,10 @@ struct Discovery {
     /// Peer ID and Kubo ID of each live peer. Only fetched to validate `peer=`.
     members: Vec<(String, String)>,
     /// For each Kubo node to read from: its ID and whether it flushes writes, or the error.
-    pub(super) kubos: Vec<Result<(String, bool), BackendError>>,
+    pub(super) kubos: Vec<Result<(String, bool)>>,
 }
 
-async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery, BackendError> {
+async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery> {
     let response = rpc.request(Method::GET, "id", &[], None).await?;
     let reported: Identity = response.json().await?;
     if !reported.error.is_empty() {
@@ -141,7 +141,7 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery, 
 }
 
 /// Checks that the peer named by `peer=` is up and that its blocks can be read.
-fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<(), BackendError> {
+fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()> {
     let invalid = |message| Err(BackendError::new(ErrorKind::Invalid, message));
     let Some((_, kubo)) = found.members.iter().find(|(id, _)| id == peer) else {
         let known: Vec<&str> = found.members.iter().map(|(id, _)| id.as_str()).collect();
@@ -171,7 +171,7 @@ impl ClusterBackend {
         settings: &ClusterSettings,
         options: PlaceOptions,
         create: bool,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let address = &settings.address;
         let kubos = settings.kubos();
         let rpc = Rpc::new(address)?;
@@ -251,12 +251,7 @@ impl ClusterBackend {
 
     /// Returns whether stored blocks are expected to survive a crash. With `create`, fails if they
     /// are not.
-    fn is_durable(
-        loses: bool,
-        min_copies: i64,
-        at: &str,
-        create: bool,
-    ) -> Result<bool, BackendError> {
+    fn is_durable(loses: bool, min_copies: i64, at: &str, create: bool) -> Result<bool> {
         let why = if loses {
             "the flatfs of a Kubo node has `sync: false`, Kubo's default, so a power failure may \
              lose acknowledged writes: set it to true in Datastore.Spec and datastore_spec"
@@ -275,12 +270,12 @@ impl ClusterBackend {
         Ok(false)
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    fn refuse_writes(&self) -> Result<()> {
         self.options.refuse_writes(self.rpc.at())
     }
 
     /// Fetches the IDs of the Kubo nodes that have not responded so far.
-    pub(super) async fn identify_nodes(&self) -> Result<(), BackendError> {
+    pub(super) async fn identify_nodes(&self) -> Result<()> {
         for node in &self.nodes {
             node.learn().await?;
         }
@@ -308,7 +303,7 @@ impl Pinned for ClusterBackend {
         cluster_key(id)
     }
 
-    async fn pins(&self) -> Result<Pins, BackendError> {
+    async fn pins(&self) -> Result<Pins> {
         let only = [("filter", "pin")];
         Ok(Pins(self.rpc.request(Method::GET, "allocations", &only, None).await?))
     }
@@ -320,7 +315,7 @@ impl NameStore for ClusterBackend {
         &self.holders
     }
 
-    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
+    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
         let filter = self.holders.pin_name(prefix);
         let Pins(mut response) = self.pins().await?;
         let mut found = Vec::new();
@@ -330,12 +325,7 @@ impl NameStore for ClusterBackend {
         Ok(found)
     }
 
-    async fn pin_name(
-        &self,
-        pin_name: &str,
-        holder: &Cid,
-        is_listed: bool,
-    ) -> Result<(), BackendError> {
+    async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
         if !is_listed {
             let options = self.options_with(pin_name, &[]);
             let path = format!("pins/{holder}");
@@ -345,7 +335,7 @@ impl NameStore for ClusterBackend {
         self.wait_until_pinned(std::slice::from_ref(holder)).await
     }
 
-    async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
+    async fn unpin(&self, holder: &Cid) -> Result<bool> {
         let was = self.end(holder).await?;
         if was {
             self.wait_until_unpinned(std::slice::from_ref(holder)).await?;
@@ -373,56 +363,56 @@ impl Backend for ClusterBackend {
         }
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         let _alone = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         check::slice(cid, range, self.bytes(cid).await?)
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.check_block(cids).await
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         self.delete_all(cids).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.listings.page(self, from, limit).await
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
         names::point(self, name, cid).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         names::all(self, prefix).await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
         names::forget(self, name).await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.space().await
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.listings.forget_old();
         self.rpc.renew().await?;
         let mut failed = None;

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::backend::ClusterBackend;
 use super::error::of_message;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::listing::LENGTH;
 use crate::types::{Backoff, Cid};
 
@@ -168,10 +168,7 @@ impl PinStatus {
 
 impl ClusterBackend {
     /// Returns the status of each holder's pin.
-    pub(super) async fn statuses(
-        &self,
-        holders: &[Cid],
-    ) -> Result<HashMap<Cid, PinStatus>, BackendError> {
+    pub(super) async fn statuses(&self, holders: &[Cid]) -> Result<HashMap<Cid, PinStatus>> {
         let requests: Vec<_> =
             holders.chunks(CIDS_PER_REQUEST).map(|some| self.fetch_statuses(some)).collect();
         let answers: Vec<_> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
@@ -179,12 +176,12 @@ impl ClusterBackend {
     }
 
     /// Returns the status of one holder's pin.
-    pub(super) async fn status_of_one(&self, holder: &Cid) -> Result<PinStatus, BackendError> {
+    pub(super) async fn status_of_one(&self, holder: &Cid) -> Result<PinStatus> {
         let mut all = self.fetch_statuses(std::slice::from_ref(holder)).await?;
         all.pop().map(|(_, seen)| seen).ok_or_else(|| self.no_status_error(1))
     }
 
-    async fn fetch_statuses(&self, holders: &[Cid]) -> Result<Vec<(Cid, PinStatus)>, BackendError> {
+    async fn fetch_statuses(&self, holders: &[Cid]) -> Result<Vec<(Cid, PinStatus)>> {
         let mut left: HashSet<Cid> = holders.iter().copied().collect();
         let mut texts: Vec<String> = left.iter().map(Cid::to_string).collect();
         texts.sort_unstable();
@@ -207,7 +204,7 @@ impl ClusterBackend {
     }
 
     /// Waits until enough peers have pinned every holder. Retries each failed pin once.
-    pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
+    pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<()> {
         let mut left = holders.to_vec();
         let mut recovered = HashSet::new();
         let since = Instant::now();
@@ -249,7 +246,7 @@ impl ClusterBackend {
 
     /// Waits until no peer reports any of the pins. This takes a while if the cluster batches
     /// updates.
-    pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
+    pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<()> {
         let mut left = holders.to_vec();
         let since = Instant::now();
         let mut pause = POLL_INTERVALS;
@@ -282,7 +279,7 @@ impl ClusterBackend {
     }
 
     /// Makes the peers retry a failed pin.
-    async fn recover(&self, holder: &Cid) -> Result<(), BackendError> {
+    async fn recover(&self, holder: &Cid) -> Result<()> {
         tracing::warn!(backend = self.rpc.at(), %holder, "retrying a failed pin");
         let path = format!("pins/{holder}/recover");
         self.rpc.request(Method::POST, &path, &[], None).await?.whole(1 << 20).await.map(drop)

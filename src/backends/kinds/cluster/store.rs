@@ -17,7 +17,7 @@ use super::error::is_not_pinned;
 use super::status::{PinStatus, State};
 use crate::backends::backend::Presence;
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::admission::all;
 use crate::backends::ipfs::car::{form, generations};
@@ -46,19 +46,16 @@ fn is_unreachable(error: &BackendError) -> bool {
 impl ClusterBackend {
     /// Returns the holder to pin for a block. The length is stored in the pin's metadata instead of
     /// the holder, because it is unknown when looking up a block that only other peers store.
-    fn holder(&self, id: &Cid) -> Result<Cid, BackendError> {
+    fn holder(&self, id: &Cid) -> Result<Cid> {
         self.holders.of(id, 0)
     }
 
-    fn holders_of<'c>(
-        &self,
-        cids: impl IntoIterator<Item = &'c Cid>,
-    ) -> Result<Vec<Cid>, BackendError> {
+    fn holders_of<'c>(&self, cids: impl IntoIterator<Item = &'c Cid>) -> Result<Vec<Cid>> {
         cids.into_iter().map(|id| self.holder(id)).collect()
     }
 
     /// Uploads and pins `blocks`, children before their parents.
-    pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
             let mut seen = HashSet::new();
@@ -77,7 +74,7 @@ impl ClusterBackend {
     }
 
     /// Returns the blocks that need uploading: too few peers have them, or a replica is damaged.
-    async fn due<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>, BackendError> {
+    async fn due<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>> {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
         let seen = self.statuses(&holders).await?;
         let none = PinStatus::default();
@@ -90,11 +87,7 @@ impl ClusterBackend {
         Ok(due.into_iter().flatten().collect())
     }
 
-    async fn needs_put<'b>(
-        &self,
-        block: &'b Block,
-        seen: &PinStatus,
-    ) -> Result<Option<&'b Block>, BackendError> {
+    async fn needs_put<'b>(&self, block: &'b Block, seen: &PinStatus) -> Result<Option<&'b Block>> {
         if seen.is_enough(self.copies.0) {
             let mut whole = true;
             for node in self.nodes_with(seen) {
@@ -121,7 +114,7 @@ impl ClusterBackend {
     }
 
     /// Uploads a block and returns the holder that the cluster will pin.
-    async fn add(&self, block: &Block) -> Result<Cid, BackendError> {
+    async fn add(&self, block: &Block) -> Result<Cid> {
         let holder = self.holder(&block.cid)?;
         let length = (format!("meta-{LENGTH}"), block.data.len().to_string());
         let fixed = [("format", "car"), ("stream-channels", "false"), (&length.0, &length.1)];
@@ -150,7 +143,7 @@ impl ClusterBackend {
     }
 
     /// Reads a block from the first Kubo node that has an intact copy.
-    pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
+    pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
         let (mut wrong, mut failed) = (None, None);
         for node in &self.nodes {
             match node.rpc.bytes(id).await {
@@ -177,7 +170,7 @@ impl ClusterBackend {
     }
 
     /// Reads a block that none of the readable Kubo nodes has, or reports why it is unavailable.
-    async fn bytes_elsewhere(&self, id: &Cid) -> Result<Bytes, BackendError> {
+    async fn bytes_elsewhere(&self, id: &Cid) -> Result<Bytes> {
         self.identify_nodes().await?;
         let seen = self.status_of_one(&self.holder(id)?).await?;
         let is_read =
@@ -214,7 +207,7 @@ impl ClusterBackend {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let holders = self.holders_of(cids)?;
         let seen = self.statuses(&holders).await?;
         let none = PinStatus::default();
@@ -228,7 +221,7 @@ impl ClusterBackend {
 
     /// Determines a block's presence. It is present if at least one peer reports it as pinned and
     /// that peer's Kubo node either has the data or cannot be queried.
-    async fn presence_of(&self, id: &Cid, seen: &PinStatus) -> Result<Presence, BackendError> {
+    async fn presence_of(&self, id: &Cid, seen: &PinStatus) -> Result<Presence> {
         let mut copies = seen.count(State::Pinned);
         let mut unsure = seen.count(State::Silent) > 0;
         let mut len = seen.len;
@@ -260,7 +253,7 @@ impl ClusterBackend {
     }
 
     /// Returns the block length recorded in the metadata of a pin in the cluster's pin set.
-    async fn length_of(&self, holder: &Cid) -> Result<Option<u64>, BackendError> {
+    async fn length_of(&self, holder: &Cid) -> Result<Option<u64>> {
         let path = format!("allocations/{holder}");
         match self.rpc.request(Method::GET, &path, &[], None).await {
             Ok(response) => Ok(response.json::<Pin>().await?.length()),
@@ -270,7 +263,7 @@ impl ClusterBackend {
     }
 
     /// Unpins blocks. The Kubo nodes free the data at their next garbage collection.
-    pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         let holders = self.holders_of(cids)?;
         let mut seen = HashSet::new();
         let new: Vec<Cid> = holders.into_iter().filter(|holder| seen.insert(*holder)).collect();
@@ -282,7 +275,7 @@ impl ClusterBackend {
     }
 
     /// Removes a pin. Returns `false` if it did not exist.
-    pub(super) async fn end(&self, holder: &Cid) -> Result<bool, BackendError> {
+    pub(super) async fn end(&self, holder: &Cid) -> Result<bool> {
         let path = format!("pins/{holder}");
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
             Ok(response) => response.whole(1 << 20).await.map(|_| true),

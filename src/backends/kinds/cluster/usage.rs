@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 
 use super::backend::ClusterBackend;
 use crate::backends::backend::Usage;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::types::Block;
 
 /// A byte count that stands for "unlimited".
@@ -42,7 +42,7 @@ fn room(mut free: Vec<u64>, copies: usize) -> u64 {
 
 impl ClusterBackend {
     /// Fetches a JSON value, treating `null` as the default value.
-    pub(super) async fn get_json<T>(&self, path: &str) -> Result<T, BackendError>
+    pub(super) async fn get_json<T>(&self, path: &str) -> Result<T>
     where
         T: DeserializeOwned + Default,
     {
@@ -51,14 +51,14 @@ impl ClusterBackend {
         Ok(reported.unwrap_or_default())
     }
 
-    async fn metrics(&self, name: &str) -> Result<Vec<Metric>, BackendError> {
+    async fn metrics(&self, name: &str) -> Result<Vec<Metric>> {
         let mut all: Vec<Metric> = self.get_json(&format!("monitor/metrics/{name}")).await?;
         let counts = |metric: &Metric| self.peer.as_ref().is_none_or(|peer| *peer == metric.peer);
         all.retain(|metric| metric.valid && counts(metric));
         Ok(all)
     }
 
-    pub(super) async fn space(&self) -> Result<Usage, BackendError> {
+    pub(super) async fn space(&self) -> Result<Usage> {
         let metrics = self.metrics("freespace").await?;
         let free: Vec<u64> = metrics.iter().filter_map(|one| one.value.parse().ok()).collect();
         let (_, max) = self.copies;
@@ -76,10 +76,7 @@ impl ClusterBackend {
 
     /// Fails with `Full` if `blocks` exceed the free space. Kubo does not enforce `StorageMax`
     /// itself.
-    pub(super) async fn refuse_beyond_capacity(
-        &self,
-        blocks: &[&Block],
-    ) -> Result<(), BackendError> {
+    pub(super) async fn refuse_beyond_capacity(&self, blocks: &[&Block]) -> Result<()> {
         let bytes: u64 = blocks.iter().map(|block| block.data.len() as u64).sum();
         if self.room.take(bytes) {
             return Ok(());
@@ -99,7 +96,7 @@ impl ClusterBackend {
 
     /// Checks that enough peers are up to accept a put, and logs the cluster's alerts when they
     /// change.
-    pub(super) async fn health(&self) -> Result<(), BackendError> {
+    pub(super) async fn health(&self) -> Result<()> {
         let alerts: Vec<Metric> = self.get_json("health/alerts").await?;
         let mut reported: Vec<String> =
             alerts.iter().map(|alert| format!("{} of {}", alert.name, alert.peer)).collect();

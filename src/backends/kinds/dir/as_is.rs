@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::blocking::{THREADS, run};
 use super::errno;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::as_is::{FileVisitor, Files};
 
 /// Number of entries that the directory walk may buffer ahead of the consumer.
@@ -30,7 +30,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails with the error mapped from errno if `root` is not an accessible directory.
-    pub fn open(root: PathBuf) -> Result<Self, BackendError> {
+    pub fn open(root: PathBuf) -> Result<Self> {
         let found = std::fs::metadata(&root).and_then(|found| {
             let is_folder = found.is_dir();
             if is_folder { Ok(found.dev()) } else { Err(rustix::io::Errno::NOTDIR.into()) }
@@ -43,11 +43,7 @@ impl Folder {
 }
 
 /// Maps a missing or truncated file to `None`, and any other I/O error to a backend error.
-fn absent_or<T>(
-    root: &Path,
-    path: &str,
-    result: std::io::Result<T>,
-) -> Result<Option<T>, BackendError> {
+fn absent_or<T>(root: &Path, path: &str, result: std::io::Result<T>) -> Result<Option<T>> {
     use std::io::ErrorKind::{NotADirectory, NotFound, UnexpectedEof};
     match result {
         Ok(found) => Ok(Some(found)),
@@ -58,7 +54,7 @@ fn absent_or<T>(
 
 /// Sends the relative path and size of every file below `root` to `found`. Symbolic links to
 /// directories are not followed, because they can form cycles.
-fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<(), BackendError> {
+fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<()> {
     let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
         let fail = |e: std::io::Error| errno::explain(&folder, "list", errno::errno_of(&e));
@@ -96,7 +92,7 @@ impl Files for Folder {
         self.domain.clone()
     }
 
-    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError> {
+    async fn list(&self, each: FileVisitor<'_>) -> Result<()> {
         let (sender, mut found) = mpsc::channel(LISTING_BUFFER);
         let walked = run(&self.threads, &self.root, move |root: &PathBuf| walk(root, &sender));
         let taken = async {
@@ -108,7 +104,7 @@ impl Files for Folder {
         tokio::try_join!(walked, taken).map(drop)
     }
 
-    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, path: &str) -> Result<Option<u64>> {
         let path = path.to_owned();
         let probe = move |root: &PathBuf| {
             let found = std::fs::metadata(root.join(&path)).map(|found| found.len());
@@ -117,7 +113,7 @@ impl Files for Folder {
         run(&self.threads, &self.root, probe).await
     }
 
-    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         let path = path.to_owned();
         let read = move |root: &PathBuf| {
             let mut data = vec![0; (range.end - range.start) as usize];
@@ -128,7 +124,7 @@ impl Files for Folder {
         run(&self.threads, &self.root, read).await
     }
 
-    async fn check(&self) -> Result<(), BackendError> {
+    async fn check(&self) -> Result<()> {
         let look = |root: &PathBuf| {
             let fail = |e: std::io::Error| errno::explain(root, "list", errno::errno_of(&e));
             let any = std::fs::read_dir(root).map_err(fail)?.next().is_some();

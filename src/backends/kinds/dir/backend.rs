@@ -14,7 +14,7 @@ use super::blocking::{THREADS, run};
 use super::blocks::Blocks;
 use super::root::Root;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::backends::settings::PlaceOptions;
@@ -47,7 +47,7 @@ impl DirBackend {
     /// Returns `Unavailable` if the backend does not exist and may not be created, `Unsupported`
     /// for a newer format, and `Invalid` if the directory contains unrelated files. Other errors
     /// are mapped from errno.
-    pub fn open(root: &Path, options: PlaceOptions, create: bool) -> Result<Self, BackendError> {
+    pub fn open(root: &Path, options: PlaceOptions, create: bool) -> Result<Self> {
         let path = std::path::absolute(root)
             .map_err(|error| super::errno::explain(root, "find", super::errno::errno_of(&error)))?;
         let read_only = match (options.read_only, is_mounted_read_only(&path)) {
@@ -76,7 +76,7 @@ impl DirBackend {
         self.blocks.ignored()
     }
 
-    pub(super) fn refuse_writes(&self) -> Result<(), BackendError> {
+    pub(super) fn refuse_writes(&self) -> Result<()> {
         match self.read_only {
             None => Ok(()),
             Some(why) => {
@@ -88,8 +88,8 @@ impl DirBackend {
 
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Blocks) -> Result<T, BackendError> + Send + 'static,
-    ) -> Result<T, BackendError> {
+        work: impl FnOnce(&Blocks) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         run(&self.threads, &self.blocks, work).await
     }
 }
@@ -146,11 +146,11 @@ impl Backend for DirBackend {
         Some(self)
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         let given = blocks.to_vec();
         self.run(move |blocks| blocks.put_all(&given)).await
@@ -160,7 +160,7 @@ impl Backend for DirBackend {
         Some(LEAVES_FROM)
     }
 
-    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_writes()?;
         // The blocking task holds a weak reference, so it stops reading if this call is cancelled.
         let given = Arc::new(leaves.clone());
@@ -173,7 +173,7 @@ impl Backend for DirBackend {
         self.run(move |blocks| blocks.put_leaves(&rows, &read)).await
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let cid = *cid;
         let writable = self.read_only.is_none();
         self.run(move |blocks| {
@@ -186,27 +186,27 @@ impl Backend for DirBackend {
         .await
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let cids = cids.to_vec();
         self.run(move |blocks| blocks.presence(&cids)).await
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         let cids = cids.to_vec();
         self.run(move |blocks| blocks.delete_all(&cids)).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let from = from.map(str::to_owned);
         self.run(move |blocks| blocks.list(from.as_deref(), limit)).await
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
         let (name, cid) = (name.to_owned(), *cid);
         self.run(move |blocks| {
@@ -216,7 +216,7 @@ impl Backend for DirBackend {
         .await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let prefix = prefix.to_owned();
         self.run(move |blocks| {
             let found = super::names::list(&blocks.root_dir, &prefix)?;
@@ -226,7 +226,7 @@ impl Backend for DirBackend {
         .await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
         let name = name.to_owned();
         self.run(move |blocks| {
@@ -236,7 +236,7 @@ impl Backend for DirBackend {
         .await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.run(|blocks| {
             blocks.root_dir.check()?;
             let Room { capacity: size, available: free } = Room::under(&blocks.root_dir.blocks)
@@ -252,7 +252,7 @@ impl Backend for DirBackend {
         .await
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         let writable = self.read_only.is_none();
         let was_mounted_so = self.read_only == Some(MOUNTED_READ_ONLY);
         self.run(move |blocks| {

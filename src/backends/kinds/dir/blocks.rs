@@ -17,7 +17,7 @@ use super::root::{Root, Temporary, entries, make_dir, open_dir};
 use super::usage::Counter;
 use crate::backends::backend::{ListPage, Presence};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::blocks::shard_of;
 use crate::runtime::{buffers, descriptor_share, failpoint};
 use crate::types::{Block, Cid, cid};
@@ -168,7 +168,7 @@ impl Blocks {
     /// once per run of raw blocks, and before any other block becomes visible. A crash therefore
     /// leaves a prefix of `blocks`, except that raw blocks (which have no links) between two nodes
     /// may persist in any order.
-    pub(super) fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(super) fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         self.root_dir.check()?;
         let mut rest = blocks;
@@ -192,8 +192,8 @@ impl Blocks {
     pub(super) fn put_leaves(
         &self,
         rows: &[(Cid, u64)],
-        read: &dyn Fn((Cid, u64)) -> Result<Bytes, BackendError>,
-    ) -> Result<(), BackendError> {
+        read: &dyn Fn((Cid, u64)) -> Result<Bytes>,
+    ) -> Result<()> {
         self.root_dir.check()?;
         for rows in rows.chunks(descriptor_share(32, CHUNK_LEAVES)) {
             let checked = |at: usize| {
@@ -210,9 +210,9 @@ impl Blocks {
     fn put_chunk(
         &self,
         rows: &[(Cid, u64)],
-        read: &dyn Fn(usize) -> Result<Bytes, BackendError>,
+        read: &dyn Fn(usize) -> Result<Bytes>,
         bulk: Bulk,
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         let fail = |errno| self.root_dir.fail("write a block in", errno);
         let names: Vec<(String, String)> =
             rows.iter().map(|(id, _)| id.to_string()).map(|name| (shard_of(&name), name)).collect();
@@ -260,7 +260,7 @@ impl Blocks {
         self.sync_all(&mut unsynced)
     }
 
-    fn sync_all(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<(), BackendError> {
+    fn sync_all(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<()> {
         let dirs: Vec<_> = std::mem::take(unsynced).into_iter().collect();
         self.sync_shards(&dirs).map_err(|errno| self.root_dir.fail("sync", errno))
     }
@@ -294,7 +294,7 @@ impl Blocks {
         blocks.map(|used| used.saturating_add(self.packed.load(Ordering::Relaxed)))
     }
 
-    pub(super) fn refuse_beyond_capacity(&self, len: u64) -> Result<(), BackendError> {
+    pub(super) fn refuse_beyond_capacity(&self, len: u64) -> Result<()> {
         let Some(capacity) = self.capacity else { return Ok(()) };
         let Some(used) = self.used(self.counter.wait()) else {
             let message = format!(
@@ -314,7 +314,7 @@ impl Blocks {
     }
 
     /// Reads a block, or the given byte range of it.
-    pub(crate) fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    pub(crate) fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let fail = |errno| self.root_dir.fail(&format!("read block {cid} in"), errno);
         let name = cid.to_string();
         let path = format!("{}/{name}", shard_of(&name));
@@ -349,7 +349,7 @@ impl Blocks {
     }
 
     /// Returns whether each block is durably stored.
-    pub(super) fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(super) fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let found = cids.iter().map(|cid| {
             self.presence_of(cid).unwrap_or_else(|errno| {
                 tracing::debug!(%errno, %cid, "cannot determine whether the block is stored");
@@ -372,7 +372,7 @@ impl Blocks {
     }
 
     /// Deletes blocks and syncs their directories.
-    pub(super) fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    pub(super) fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         self.root_dir.check()?;
         for chunk in cids.chunks(descriptor_share(32, CHUNK_FILES)) {
             let mut dirs = BTreeMap::new();
@@ -402,7 +402,7 @@ impl Blocks {
 
     /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
     /// CID of the previous page.
-    pub(super) fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    pub(super) fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let fail = |errno| self.root_dir.fail("list the blocks of", errno);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {

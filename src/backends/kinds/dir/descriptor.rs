@@ -11,7 +11,7 @@ use super::backend::DirBackend;
 use super::removable::{DISK, MAX_AWAY, REMOVABLE, check_setting};
 use super::settings::DirSettings;
 use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::layout::as_is::AsIsBackend;
 use crate::backends::layout::pack::{self, PackBackend, PackFormat};
 use crate::backends::registry::config::{BackendConfig, OpenContext};
@@ -75,7 +75,7 @@ fn with_packs(
     directory: Arc<DirBackend>,
     limits: pack::Limits,
     cache_dir: Option<&Path>,
-) -> Result<Arc<dyn Backend>, BackendError> {
+) -> Result<Arc<dyn Backend>> {
     let (id, pack_store) = (directory.id(), Arc::new(directory.packs()?));
     Ok(Arc::new(PackBackend::new(kind, (directory, pack_store), id, limits, cache_dir)?))
 }
@@ -107,7 +107,7 @@ impl BackendConfig for DirSettings {
         false
     }
 
-    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>> {
         let OpenContext { options, create, cache_dir, .. } = context;
         if options.as_is {
             let files = Arc::new(Folder::open(self.path)?);
@@ -159,7 +159,7 @@ impl BackendConfig for ArchiveSettings {
         true
     }
 
-    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>> {
         let directory = Arc::new(DirBackend::open(&self.path, context.options, context.create)?);
         let limits = pack::Limits::archives(self.format, self.pack_size);
         with_packs(self.format.name(), directory, limits, context.cache_dir)

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use super::backend::DirBackend;
 use super::errno::errno_of;
 use super::root::{Root, entries, flush, make_dir, open_dir};
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
 use crate::runtime::failpoint;
 
@@ -107,7 +107,7 @@ impl DirBackend {
         &self,
         action: &'static str,
         work: impl FnOnce(&Root) -> Result<T, Errno> + Send + 'static,
-    ) -> Result<T, BackendError> {
+    ) -> Result<T> {
         self.run(move |blocks| {
             let root = &blocks.root_dir;
             root.check()?;
@@ -123,7 +123,7 @@ impl JournalStore for DirBackend {
         if self.blocks.root_dir.is_local { JournalMode::Append } else { JournalMode::Overwrite }
     }
 
-    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         self.refuse_writes()?;
         let name = name.to_owned();
         self.in_journal("write", move |root| create(root, &name, &data)).await
@@ -135,22 +135,22 @@ impl JournalStore for DirBackend {
         offset: u64,
         data: Bytes,
         successor: &str,
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         self.refuse_writes()?;
         let (name, successor) = (name.to_owned(), successor.to_owned());
         self.in_journal("write", move |root| append(root, &name, offset, &data, &successor)).await
     }
 
-    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let name = name.to_owned();
         self.in_journal("read", move |root| read(root, &name, len)).await
     }
 
-    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         self.in_journal("list", list).await
     }
 
-    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
         let names = names.to_vec();
         self.in_journal("trim", move |root| delete(root, &names)).await

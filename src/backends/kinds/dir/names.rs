@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::root::{Root, entries, make_dir, open_dir};
 use crate::backends::check;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::runtime::failpoint;
 use crate::types::Cid;
 
@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 100;
 
 /// Points `name` at `cid` by writing the CID and a newline to `names/NAME`. A name cannot be the
 /// parent directory of another name (`a` and `a/b`).
-pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<(), BackendError> {
+pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
     check::name(name)?;
     let fail = |errno| root_dir.fail(&format!("write the name `{name}` in"), errno);
     let file = root_dir.write_temporary(format!("{cid}\n").as_bytes())?;
@@ -45,7 +45,7 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<(), BackendE
 }
 
 /// Returns the names that start with `prefix`, sorted.
-pub(super) fn list(root_dir: &Root, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+pub(super) fn list(root_dir: &Root, prefix: &str) -> Result<Vec<(String, Cid)>> {
     let mut found = Vec::new();
     walk(root_dir, "", prefix, 0, &mut found)?;
     found.sort();
@@ -58,7 +58,7 @@ fn walk(
     prefix: &str,
     depth: usize,
     found: &mut Vec<(String, Cid)>,
-) -> Result<(), BackendError> {
+) -> Result<()> {
     let fail = |errno| root_dir.fail("list the names of", errno);
     let dir = match open_dir(&root_dir.names, if folder.is_empty() { "." } else { folder }) {
         // The directory was removed during the walk.
@@ -93,7 +93,7 @@ fn walk(
     Ok(())
 }
 
-fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>, BackendError> {
+fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(&root_dir.names, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
@@ -109,7 +109,7 @@ fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>, BackendError> {
 }
 
 /// Deletes a name, leaving its parent directories in place.
-pub(super) fn delete(root_dir: &Root, name: &str) -> Result<(), BackendError> {
+pub(super) fn delete(root_dir: &Root, name: &str) -> Result<()> {
     check::name(name)?;
     let fail = |errno| root_dir.fail(&format!("remove the name `{name}` of"), errno);
     let (parents, leaf) = name.rsplit_once('/').unwrap_or((".", name));

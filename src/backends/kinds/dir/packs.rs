@@ -21,7 +21,7 @@ use super::blocking::run;
 use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack};
 use crate::runtime::{SpaceReserve, buffers, failpoint};
 
@@ -47,7 +47,7 @@ struct Folder {
 
 impl DirBackend {
     /// Opens the pack store, creating its directory if the backend is writable.
-    pub(crate) fn packs(&self) -> Result<Packs, BackendError> {
+    pub(crate) fn packs(&self) -> Result<Packs> {
         let root_dir = &self.blocks.root_dir;
         let fail = |errno| root_dir.fail("open the folder `packs` of", errno);
         let writable = self.read_only.is_none();
@@ -87,7 +87,7 @@ impl Folder {
 
     /// Runs [`super::root::Root::check`], and also checks that `packs` is still the directory that
     /// was opened.
-    fn check(&self) -> Result<(), BackendError> {
+    fn check(&self) -> Result<()> {
         let root_dir = &self.blocks.root_dir;
         root_dir.check()?;
         let path = root_dir.path.join(FOLDER);
@@ -103,7 +103,7 @@ impl Folder {
     }
 
     /// Like [`Self::write_durably`]. Packs leave room for the head, which records deletions.
-    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
+    fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.blocks.root_dir.path.join(RESERVE);
         let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
         let is_data = is_pack(name) || is_index(name);
@@ -120,7 +120,7 @@ impl Folder {
     }
 
     /// Writes the file `name` atomically and durably.
-    fn write_durably(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
+    fn write_durably(&self, name: &str, bytes: &[u8]) -> Result<()> {
         self.check()?;
         let root_dir = &self.blocks.root_dir;
         let fail = |errno| root_dir.fail("write a pack in", errno);
@@ -142,7 +142,7 @@ impl Folder {
         }
     }
 
-    fn open(&self, name: &str) -> Result<Option<File>, BackendError> {
+    fn open(&self, name: &str) -> Result<Option<File>> {
         // Use `O_NONBLOCK` in case the path is a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         match rustix::fs::openat(&self.dir, name, flags, Mode::empty()) {
@@ -153,7 +153,7 @@ impl Folder {
         }
     }
 
-    fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>, BackendError> {
+    fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let Some(file) = self.open(name)? else { return Ok(None) };
         let fail = |error: std::io::Error| {
             let failed = self.fail("read a pack in", errno_of(&error));
@@ -168,7 +168,7 @@ impl Folder {
         buffers::filled(size, |buf| file.read_exact_at(buf, start)).map(Some).map_err(fail)
     }
 
-    fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+    fn length(&self, name: &str) -> Result<Option<u64>> {
         if self.suspect.lock().contains(name) {
             return Ok(None);
         }
@@ -181,7 +181,7 @@ impl Folder {
         }
     }
 
-    fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+    fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         // Open a new file description so that the directory is read from the start.
         let dir = open_dir(&self.dir, ".").map_err(|errno| self.fail("list", errno))?;
         let names = entries_after(dir, after).map_err(|errno| self.fail("list", errno))?;
@@ -198,7 +198,7 @@ impl Folder {
         Ok(found)
     }
 
-    fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+    fn delete(&self, names: &[String]) -> Result<()> {
         self.check()?;
         for name in names {
             match rustix::fs::unlinkat(&self.dir, name, AtFlags::empty()) {
@@ -209,7 +209,7 @@ impl Folder {
         self.blocks.root_dir.sync.dir(&self.dir).map_err(|errno| self.fail("sync", errno))
     }
 
-    fn swap(&self, before: Option<&Tag>, head: &[u8]) -> Result<bool, BackendError> {
+    fn swap(&self, before: Option<&Tag>, head: &[u8]) -> Result<bool> {
         let fail = |errno| self.fail("lock the head of", errno);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC;
         let lock = rustix::fs::openat(&self.dir, LOCK, flags, Mode::RUSR | Mode::WUSR);
@@ -230,8 +230,8 @@ impl Folder {
 impl Packs {
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Folder) -> Result<T, BackendError> + Send + 'static,
-    ) -> Result<T, BackendError> {
+        work: impl FnOnce(&Folder) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         run(&self.threads, &self.folder, work).await
     }
 }
@@ -242,21 +242,17 @@ impl PackStore for Packs {
         self.folder.blocks.root_dir.path.join(FOLDER).display().to_string()
     }
 
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let name = name.to_owned();
         self.run(move |folder| folder.write(&name, &bytes)).await
     }
 
-    async fn read(
-        &self,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let name = name.to_owned();
         self.run(move |folder| folder.read(&name, range)).await
     }
 
-    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, name: &str) -> Result<Option<u64>> {
         let name = name.to_owned();
         self.run(move |folder| folder.length(&name)).await
     }
@@ -266,12 +262,12 @@ impl PackStore for Packs {
         1 << 16
     }
 
-    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let after = after.to_owned();
         self.run(move |folder| folder.list(&after, limit)).await
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete(&self, names: &[String]) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -279,11 +275,11 @@ impl PackStore for Packs {
         self.run(move |folder| folder.delete(&names)).await
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
         Ok(HeadState::of(self.run(|folder| folder.read(HEAD, None)).await?, known))
     }
 
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         let before = before.cloned();
         self.run(move |folder| folder.swap(before.as_ref(), &head)).await
     }
@@ -292,7 +288,7 @@ impl PackStore for Packs {
         self.folder.blocks.packed.store(bytes, Ordering::Relaxed);
     }
 
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
         if self.folder.blocks.capacity.is_none() {
             return Ok(());
         }

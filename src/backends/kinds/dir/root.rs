@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::errno::{errno_of, explain};
 use super::sync::Syncer;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker, no_marker};
 use crate::runtime::{Writeback, write_direct};
 
@@ -99,7 +99,7 @@ pub(super) fn entries_after(dir: impl AsFd, after: &str) -> Result<Vec<String>, 
 impl Root {
     /// Opens the backend at `path`, initializing it first if needed when both `create` and
     /// `writable` are set.
-    pub(super) fn open(path: &Path, create: bool, writable: bool) -> Result<Self, BackendError> {
+    pub(super) fn open(path: &Path, create: bool, writable: bool) -> Result<Self> {
         let fail = |action: &'static str| move |errno| explain(path, action, errno);
         if create && writable {
             make_path(path)?;
@@ -154,7 +154,7 @@ impl Root {
     /// Fails unless the path still refers to the directory that was opened. This prevents writing
     /// to an unmounted disk or a replaced directory, and reporting its blocks as missing. Costs two
     /// `stat` calls.
-    pub(super) fn check(&self) -> Result<(), BackendError> {
+    pub(super) fn check(&self) -> Result<()> {
         let same =
             |path: &Path, wanted| rustix::fs::stat(path).map(|stat| identity(&stat) == wanted);
         let blocks = self.path.join("blocks");
@@ -180,12 +180,12 @@ impl Root {
     }
 
     /// Writes `data` to a new file in `tmp`. The caller must sync it.
-    pub(super) fn write_temporary(&self, data: &[u8]) -> Result<Temporary<'_>, BackendError> {
+    pub(super) fn write_temporary(&self, data: &[u8]) -> Result<Temporary<'_>> {
         self.fill_temporary(|mut file| file.write_all(data))
     }
 
     /// Like [`Self::write_temporary`], for data that will not be read soon.
-    pub(super) fn write_uncached(&self, data: &[u8]) -> Result<Temporary<'_>, BackendError> {
+    pub(super) fn write_uncached(&self, data: &[u8]) -> Result<Temporary<'_>> {
         // On a network share, each direct write would wait for a round trip.
         if !self.is_local {
             return self.write_temporary(data);
@@ -196,7 +196,7 @@ impl Root {
     fn fill_temporary(
         &self,
         fill: impl FnOnce(&File) -> std::io::Result<()>,
-    ) -> Result<Temporary<'_>, BackendError> {
+    ) -> Result<Temporary<'_>> {
         // The name must be unique across processes and across instances within one process.
         let name = Uuid::new_v4().simple().to_string();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -250,7 +250,7 @@ impl Root {
     ///
     /// If the backend cannot be written (the kernel remounts a failing disk read-only), reads a few
     /// bytes instead.
-    pub(super) fn try_disk(&self, writable: bool) -> Result<(), BackendError> {
+    pub(super) fn try_disk(&self, writable: bool) -> Result<()> {
         let wrote = if writable { self.try_write() } else { Ok(()) };
         let refused = matches!(
             &wrote,
@@ -263,7 +263,7 @@ impl Root {
     }
 
     /// Reads the start of the marker, bypassing the page cache if possible.
-    fn try_read(&self) -> Result<(), BackendError> {
+    fn try_read(&self) -> Result<()> {
         let fail = |errno| self.fail("read the marker of", errno);
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let marker =
@@ -276,7 +276,7 @@ impl Root {
     }
 
     /// Writes and syncs a small probe file, then removes it.
-    fn try_write(&self) -> Result<(), BackendError> {
+    fn try_write(&self) -> Result<()> {
         let name = format!("probe-{}", Uuid::new_v4().simple());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let fail = |errno| self.fail("write in", errno);
@@ -354,7 +354,7 @@ impl Drop for TemporaryName<'_> {
 }
 
 /// Durably creates the directory and any missing parents.
-fn make_path(path: &Path) -> Result<(), BackendError> {
+fn make_path(path: &Path) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
@@ -375,7 +375,7 @@ fn make_path(path: &Path) -> Result<(), BackendError> {
 }
 
 /// Returns the ID of the backend at `path`, or `None` if the directory or its marker is missing.
-pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>, BackendError> {
+pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(root) => Ok(read_marker(path, &root)?.map(|marker| marker.id)),
@@ -385,7 +385,7 @@ pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>, BackendError> {
     }
 }
 
-fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>, BackendError> {
+fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(root, MARKER, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
@@ -401,7 +401,7 @@ fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>, BackendErr
 
 /// Initializes a backend in an empty directory, or completes an interrupted initialization. The
 /// marker is written last.
-fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
+fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
     let fail = |errno| explain(path, "create a backend in", errno);
     let strange =
         entries(root).map_err(fail)?.into_iter().find(|name| !OWN_ENTRIES.contains(&name.as_str()));

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 
 /// How long a batch waits for the items that are still being prepared.
 const MAX_DELAY: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-type Waiting<T, R> = (T, oneshot::Sender<Result<R, BackendError>>);
+type Waiting<T, R> = (T, oneshot::Sender<Result<R>>);
 
 /// Its queue has one entry for each call in progress.
 pub(super) struct Batcher<T, R> {
@@ -43,11 +43,11 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
     }
 
     /// Returns the result of the batch that `item` became part of. Any caller's `send` may send it.
-    pub async fn submit<F: Future<Output = Result<R, BackendError>>>(
+    pub async fn submit<F: Future<Output = Result<R>>>(
         &self,
         item: T,
         send: impl Fn(Vec<T>) -> F,
-    ) -> Result<R, BackendError> {
+    ) -> Result<R> {
         let (sender, mut receiver) = oneshot::channel();
         self.queue.lock().push((item, sender));
         let _turn = self.sending.lock().await;
@@ -63,10 +63,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         }
     }
 
-    async fn send_next<F: Future<Output = Result<R, BackendError>>>(
-        &self,
-        send: &impl Fn(Vec<T>) -> F,
-    ) {
+    async fn send_next<F: Future<Output = Result<R>>>(&self, send: &impl Fn(Vec<T>) -> F) {
         let start = Instant::now();
         let is_ready = || {
             self.preparing.load(Ordering::Acquire) == 0 || self.queue.lock().len() >= self.max_items

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use super::signer::Permission;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::{Address, Scheme};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{self, ErrorHints};
@@ -109,7 +109,7 @@ fn number(value: U256) -> u64 {
 }
 
 impl Chain {
-    pub fn new(server: &Address, path: String) -> Result<Self, BackendError> {
+    pub fn new(server: &Address, path: String) -> Result<Self> {
         let rpc = Rpc::new(server)?.with_timeout(super::provider::REQUEST_TIMEOUT);
         Ok(Self { rpc, path, contracts: OnceCell::new() })
     }
@@ -118,7 +118,7 @@ impl Chain {
         BackendError::new(ErrorKind::Other, format!("{} sent an invalid {what}", self.rpc.at()))
     }
 
-    async fn request(&self, method: &str, params: Value) -> Result<String, BackendError> {
+    async fn request(&self, method: &str, params: Value) -> Result<String> {
         #[derive(Deserialize)]
         struct Response {
             result: Option<String>,
@@ -135,16 +135,12 @@ impl Chain {
         })
     }
 
-    async fn quantity(&self, method: &str) -> Result<u64, BackendError> {
+    async fn quantity(&self, method: &str) -> Result<u64> {
         let text = self.request(method, json!([])).await?;
         u64::from_str_radix(text.trim_start_matches("0x"), 16).map_err(|_| self.invalid("number"))
     }
 
-    async fn call<C: SolCall>(
-        &self,
-        contract: Account,
-        call: C,
-    ) -> Result<C::Return, BackendError> {
+    async fn call<C: SolCall>(&self, contract: Account, call: C) -> Result<C::Return> {
         let data = Bytes::from(call.abi_encode()).to_string();
         let params = json!([{ "to": contract.to_string(), "data": data }, "latest"]);
         let result = Box::pin(self.request("eth_call", params)).await?.parse::<Bytes>().ok();
@@ -152,7 +148,7 @@ impl Chain {
         decoded.ok_or_else(|| self.invalid(&format!("result of {}", C::SIGNATURE)))
     }
 
-    pub async fn contracts(&self) -> Result<&Contracts, BackendError> {
+    pub async fn contracts(&self) -> Result<&Contracts> {
         let read = || async {
             let chain_id = self.quantity("eth_chainId").await?;
             let Some(&(_, service)) = SERVICES.iter().find(|(id, _)| *id == chain_id) else {
@@ -175,16 +171,12 @@ impl Chain {
         Box::pin(self.contracts.get_or_try_init(read)).await
     }
 
-    pub async fn epoch(&self) -> Result<u64, BackendError> {
+    pub async fn epoch(&self) -> Result<u64> {
         self.quantity("eth_blockNumber").await
     }
 
     /// Returns the ID of the wallet's data set with this client number.
-    pub async fn find_data_set(
-        &self,
-        payer: Account,
-        client_id: U256,
-    ) -> Result<Option<u64>, BackendError> {
+    pub async fn find_data_set(&self, payer: Account, client_id: U256) -> Result<Option<u64>> {
         let view = self.contracts().await?.view;
         let ids = self.call(view, abi::clientDataSetsCall { payer }).await?;
         let read = |id| async move {
@@ -202,13 +194,13 @@ impl Chain {
     }
 
     /// Returns the epoch at which the service for a data set ends, if it has been terminated.
-    pub async fn end_epoch(&self, data_set: u64) -> Result<Option<u64>, BackendError> {
+    pub async fn end_epoch(&self, data_set: u64) -> Result<Option<u64>> {
         let call = abi::getDataSetCall { id: U256::from(data_set) };
         let end = number(self.call(self.contracts().await?.view, call).await?.pdpEndEpoch);
         Ok((end > 0).then_some(end))
     }
 
-    pub async fn is_live(&self, data_set: u64) -> Result<bool, BackendError> {
+    pub async fn is_live(&self, data_set: u64) -> Result<bool> {
         self.call(
             self.contracts().await?.verifier,
             abi::dataSetLiveCall { id: U256::from(data_set) },
@@ -217,23 +209,19 @@ impl Chain {
     }
 
     /// Returns the epoch of the last proof, or 0 before the first proving period.
-    pub async fn last_proven_epoch(&self, data_set: u64) -> Result<u64, BackendError> {
+    pub async fn last_proven_epoch(&self, data_set: u64) -> Result<u64> {
         let call = abi::getDataSetLastProvenEpochCall { id: U256::from(data_set) };
         self.call(self.contracts().await?.verifier, call).await.map(number)
     }
 
-    pub async fn scheduled_removals(&self, data_set: u64) -> Result<Vec<u64>, BackendError> {
+    pub async fn scheduled_removals(&self, data_set: u64) -> Result<Vec<u64>> {
         let call = abi::getScheduledRemovalsCall { id: U256::from(data_set) };
         let ids = self.call(self.contracts().await?.verifier, call).await?;
         Ok(ids.into_iter().map(number).collect())
     }
 
     /// Returns the active pieces whose ID is at least `start`, in order.
-    pub async fn pieces(
-        &self,
-        data_set: u64,
-        mut start: u64,
-    ) -> Result<Vec<(u64, Cid)>, BackendError> {
+    pub async fn pieces(&self, data_set: u64, mut start: u64) -> Result<Vec<(u64, Cid)>> {
         let (verifier, mut all) = (self.contracts().await?.verifier, Vec::new());
         loop {
             let (id, limit) = (U256::from(data_set), U256::from(PAGE));
@@ -259,7 +247,7 @@ impl Chain {
     }
 
     /// Returns the epoch until which the wallet's deposit covers its payments and their reserve.
-    pub async fn funded_until(&self, owner: Account) -> Result<u64, BackendError> {
+    pub async fn funded_until(&self, owner: Account) -> Result<u64> {
         let Contracts { payments, token, .. } = *self.contracts().await?;
         let info = self.call(payments, abi::getAccountInfoIfSettledCall { token, owner }).await?;
         Ok(number(info.fundedUntilEpoch))
@@ -271,7 +259,7 @@ impl Chain {
         user: Account,
         signer: Account,
         permission: Permission,
-    ) -> Result<u64, BackendError> {
+    ) -> Result<u64> {
         let call = abi::authorizationExpiryCall { user, signer, permission: permission.id() };
         self.call(self.contracts().await?.session_keys, call).await.map(number)
     }

@@ -19,7 +19,7 @@ use super::piece::{self, HEADER_LEN};
 use super::provider::{Polling, Provider};
 use super::settings::FilecoinSettings;
 use super::signer::{Permission, Scope, Signer};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::kinds::object::Extension;
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::layout::pack::is_pack;
@@ -61,7 +61,7 @@ impl DataSet {
         settings: &FilecoinSettings,
         signer: Option<Signer>,
         catalog: Arc<Catalog>,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let (node, path) =
             settings.rpc().map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
         let notices = Arc::<Notices>::default();
@@ -86,7 +86,7 @@ impl DataSet {
     }
 
     /// Reads the list of pieces from the chain, unless the catalog is at most `max_age` old.
-    async fn update(&self, max_age: Duration) -> Result<(), BackendError> {
+    async fn update(&self, max_age: Duration) -> Result<()> {
         let asked = Instant::now();
         let is_fresh = || self.catalog.state().updated.is_some_and(|at| at + max_age >= asked);
         if is_fresh() {
@@ -133,7 +133,7 @@ impl DataSet {
     }
 
     /// Like [`Self::update`], and reads the headers of the new pieces.
-    async fn refresh(&self, max_age: Duration) -> Result<(), BackendError> {
+    async fn refresh(&self, max_age: Duration) -> Result<()> {
         self.update(max_age).await?;
         if self.catalog.state().index().is_empty() {
             return Ok(());
@@ -144,7 +144,7 @@ impl DataSet {
         stream::iter(reads).buffer_unordered(CONCURRENCY).try_collect::<()>().await
     }
 
-    async fn read_header(&self, piece: Cid) -> Result<(), BackendError> {
+    async fn read_header(&self, piece: Cid) -> Result<()> {
         let mut key = None;
         // A second read tells damage in transit from damage in storage.
         for _ in 0..2 {
@@ -168,11 +168,7 @@ impl DataSet {
 
     /// Reads a range within a piece. Returns `None` if the provider does not serve the piece, or
     /// serves a small one damaged.
-    async fn read_piece(
-        &self,
-        piece: &Cid,
-        range: Range<u64>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read_piece(&self, piece: &Cid, range: Range<u64>) -> Result<Option<Bytes>> {
         let len = data_size(piece).unwrap_or(0);
         if len > SMALL_PIECE {
             return self.provider.read(piece, range).await;
@@ -189,7 +185,7 @@ impl DataSet {
     }
 
     /// Returns the current piece of a key.
-    async fn find(&self, key: &str, max_age: Duration) -> Result<Option<Cid>, BackendError> {
+    async fn find(&self, key: &str, max_age: Duration) -> Result<Option<Cid>> {
         if key == MARKER {
             // The marker is the first piece, so opening the backend reads no other header.
             self.update(max_age).await?;
@@ -201,11 +197,7 @@ impl DataSet {
         Ok(state.current(key))
     }
 
-    async fn key_seconds_left(
-        &self,
-        signer: &Signer,
-        permission: Permission,
-    ) -> Result<u64, BackendError> {
+    async fn key_seconds_left(&self, signer: &Signer, permission: Permission) -> Result<u64> {
         if signer.address == self.settings.wallet {
             return Ok(u64::MAX);
         }
@@ -215,7 +207,7 @@ impl DataSet {
     }
 
     /// Returns what a request is signed with, after checking that the contract will accept it.
-    async fn authorize(&self, permission: Permission) -> Result<(&Signer, Scope), BackendError> {
+    async fn authorize(&self, permission: Permission) -> Result<(&Signer, Scope)> {
         let denied = |message: String| BackendError::new(ErrorKind::Denied, message);
         let signer = self
             .signer
@@ -235,7 +227,7 @@ impl DataSet {
     }
 
     /// A provider blocks a client that keeps adding pieces to a terminated data set.
-    async fn refuse_if_terminated(&self, data_set: u64) -> Result<(), BackendError> {
+    async fn refuse_if_terminated(&self, data_set: u64) -> Result<()> {
         if self.chain.end_epoch(data_set).await?.is_none() {
             return Ok(());
         }
@@ -245,7 +237,7 @@ impl DataSet {
     }
 
     /// Uploads a piece and asks the provider to add it. The first piece creates the data set.
-    async fn submit(&self, piece: Cid, data: Bytes) -> Result<Arc<Submission>, BackendError> {
+    async fn submit(&self, piece: Cid, data: Bytes) -> Result<Arc<Submission>> {
         let (data_set, first_id) = {
             let state = self.catalog.state();
             (state.data_set, state.next_id)
@@ -285,7 +277,7 @@ impl DataSet {
         Ok(submission)
     }
 
-    async fn confirm(&self, piece: &Cid, submission: &Submission) -> Result<(), BackendError> {
+    async fn confirm(&self, piece: &Cid, submission: &Submission) -> Result<()> {
         let mut polling = Polling::start();
         while !submission.is_confirmed.load(Ordering::Acquire) {
             polling.pause("the chain to confirm a piece").await?;
@@ -303,7 +295,7 @@ impl DataSet {
         self.await_creation().await
     }
 
-    async fn await_creation(&self) -> Result<(), BackendError> {
+    async fn await_creation(&self) -> Result<()> {
         let Some(path) = self.catalog.state().creation.clone() else { return Ok(()) };
         self.provider.await_creation(&path).await?;
         self.catalog.state().creation = None;
@@ -311,13 +303,13 @@ impl DataSet {
     }
 
     /// Asks the provider to remove pieces, and does not wait for the chain.
-    async fn request_removal(&self, ids: &[u64]) -> Result<(), BackendError> {
+    async fn request_removal(&self, ids: &[u64]) -> Result<()> {
         let submit = |id: &u64| self.removals.submit(*id, |ids| self.send_removal(ids));
         let requests: Vec<_> = ids.iter().map(submit).collect();
         futures_util::future::try_join_all(requests).await.map(drop)
     }
 
-    async fn send_removal(&self, mut ids: Vec<u64>) -> Result<(), BackendError> {
+    async fn send_removal(&self, mut ids: Vec<u64>) -> Result<()> {
         let data_set = {
             let state = self.catalog.state();
             ids.retain(|id| state.has_piece(*id) && !state.is_removing(*id));
@@ -340,7 +332,7 @@ impl DataSet {
         Ok(())
     }
 
-    async fn remove(&self, ids: &[u64]) -> Result<(), BackendError> {
+    async fn remove(&self, ids: &[u64]) -> Result<()> {
         self.request_removal(ids).await?;
         let mut polling = Polling::start();
         while ids.iter().any(|id| self.catalog.state().has_piece(*id)) {
@@ -353,15 +345,11 @@ impl DataSet {
 
 #[async_trait]
 impl Objects for DataSet {
-    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, key: &str) -> Result<Option<u64>> {
         Ok(self.find(key, FRESH).await?.as_ref().map(object_len))
     }
 
-    async fn read(
-        &self,
-        key: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         // The second attempt covers a piece that was replaced after the last update.
         for max_age in [FRESH, Duration::ZERO] {
             let Some(piece) = self.find(key, max_age).await? else { return Ok(None) };
@@ -382,7 +370,7 @@ impl Objects for DataSet {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    async fn write(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+    async fn write(&self, key: &str, data: Bytes) -> Result<()> {
         let (piece, data) = piece::build(key, data).await?;
         let current = self.find(key, Duration::ZERO).await?;
         let is_removing = {
@@ -416,7 +404,7 @@ impl Objects for DataSet {
         Ok(())
     }
 
-    async fn delete(&self, key: &str) -> Result<(), BackendError> {
+    async fn delete(&self, key: &str) -> Result<()> {
         let announcement = self.removals.announce();
         self.find(key, Duration::ZERO).await?;
         drop(announcement);
@@ -427,7 +415,7 @@ impl Objects for DataSet {
         self.remove(&[*newest]).await
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
         self.refresh(Duration::ZERO).await?;
         let objects = {
             let mut state = self.catalog.state();
@@ -449,7 +437,7 @@ impl Objects for DataSet {
 
 #[async_trait]
 impl Extension for DataSet {
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.update(Duration::ZERO).await?;
         let Some(id) = self.catalog.state().data_set else { return Ok(()) };
         let key_seconds_left = async {

@@ -9,7 +9,7 @@ use reqwest::header::RANGE;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::{Address, Scheme};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{self, ErrorHints, is_absent};
@@ -70,7 +70,7 @@ impl Polling {
     }
 
     /// Sleeps, or fails if the time is up. `what` is the event that is awaited.
-    pub async fn pause(&mut self, what: &str) -> Result<(), BackendError> {
+    pub async fn pause(&mut self, what: &str) -> Result<()> {
         if self.started.elapsed() > SETTLE_TIMEOUT {
             let message = format!("still waiting for {what} after {SETTLE_TIMEOUT:?}; retrying");
             return Err(BackendError::new(ErrorKind::Timeout, message));
@@ -90,13 +90,13 @@ fn pieces(cids: &[Cid]) -> Value {
 }
 
 impl Provider {
-    pub fn new(address: &Address) -> Result<Self, BackendError> {
+    pub fn new(address: &Address) -> Result<Self> {
         Ok(Self(Rpc::new(address)?.with_timeout(REQUEST_TIMEOUT)))
     }
 
     /// Returns the ID that ends the `Location` header. The rest is ignored, so that no response can
     /// send a request to another host.
-    fn id_in(&self, response: &Answer) -> Result<String, BackendError> {
+    fn id_in(&self, response: &Answer) -> Result<String> {
         let id = response.header("location").and_then(|location| location.rsplit('/').next());
         let id = id.filter(|id| {
             !id.is_empty() && id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
@@ -106,7 +106,7 @@ impl Provider {
         })
     }
 
-    pub async fn ping(&self) -> Result<(), BackendError> {
+    pub async fn ping(&self) -> Result<()> {
         match self.0.request(Method::GET, "pdp/ping", &[], None).await {
             Err(error) if is_absent(&error) => {
                 Err(BackendError { kind: ErrorKind::Unavailable, ..error })
@@ -117,7 +117,7 @@ impl Provider {
 
     /// Uploads a piece, and waits until the provider has accepted it. The provider deletes it again
     /// unless it is added to a data set.
-    pub async fn upload(&self, piece: &Cid, data: Bytes) -> Result<(), BackendError> {
+    pub async fn upload(&self, piece: &Cid, data: Bytes) -> Result<()> {
         let text = piece.to_string();
         let response = self.0.post_json("pdp/piece", &json!({ "pieceCid": text })).await?;
         if response.status == StatusCode::CREATED {
@@ -137,12 +137,7 @@ impl Provider {
     }
 
     /// Asks for a new data set with one piece. Returns the path of the transaction's status.
-    pub async fn create(
-        &self,
-        service: Account,
-        piece: &Cid,
-        signed: &Hex,
-    ) -> Result<String, BackendError> {
+    pub async fn create(&self, service: Account, piece: &Cid, signed: &Hex) -> Result<String> {
         let keeper = service.to_string();
         let signed = signed.to_string();
         let request =
@@ -152,12 +147,7 @@ impl Provider {
     }
 
     /// Asks for pieces to be added. Returns the path of the transaction's status.
-    pub async fn add(
-        &self,
-        data_set: u64,
-        cids: &[Cid],
-        signed: &Hex,
-    ) -> Result<String, BackendError> {
+    pub async fn add(&self, data_set: u64, cids: &[Cid], signed: &Hex) -> Result<String> {
         let path = format!("pdp/data-sets/{data_set}/pieces");
         let request = json!({ "pieces": pieces(cids), "extraData": signed.to_string() });
         let response = self.0.post_json(&path, &request).await?;
@@ -166,7 +156,7 @@ impl Provider {
 
     /// Waits until the provider knows the data set that the chain already shows. It blocks a client
     /// that keeps adding pieces before that.
-    pub async fn await_creation(&self, status_path: &str) -> Result<(), BackendError> {
+    pub async fn await_creation(&self, status_path: &str) -> Result<()> {
         let mut polling = Polling::start();
         loop {
             let status = self.0.request(Method::GET, status_path, &[], None).await?;
@@ -200,7 +190,7 @@ impl Provider {
         data_set: u64,
         piece_ids: &[u64],
         signed: &Hex,
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         let Some(first) = piece_ids.first() else { return Ok(()) };
         let path = format!("pdp/data-sets/{data_set}/pieces/{first}");
         let mut request = json!({ "extraData": signed.to_string() });
@@ -212,11 +202,7 @@ impl Provider {
     }
 
     /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve it.
-    pub async fn read(
-        &self,
-        piece: &Cid,
-        range: Range<u64>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    pub async fn read(&self, piece: &Cid, range: Range<u64>) -> Result<Option<Bytes>> {
         let path = format!("piece/{piece}");
         let len = (range.end - range.start) as usize;
         let header = format!("bytes={}-{}", range.start, range.end - 1);

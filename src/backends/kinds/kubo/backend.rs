@@ -15,7 +15,7 @@ use super::error::is_not_pinned;
 use super::inventory_index::InventoryIndex;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
@@ -110,7 +110,7 @@ pub(super) fn is_durable(spec: &Value) -> bool {
 
 /// Checks the node's version and privacy, and returns the version and whether its blocks survive a
 /// crash.
-async fn handshake(rpc: &Rpc) -> Result<(String, bool), BackendError> {
+async fn handshake(rpc: &Rpc) -> Result<(String, bool)> {
     let Version { version } = rpc.ask("version", &[]).await?;
     if is_too_old(&version, MIN_VERSION) {
         let message = format!(
@@ -151,7 +151,7 @@ impl KuboBackend {
         options: PlaceOptions,
         create: bool,
         dir: Option<&Path>,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let rpc = Rpc::new(address)?;
         let again = rpc.with_new_client(address)?;
         let (version, flushes) =
@@ -189,13 +189,13 @@ impl KuboBackend {
         })
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    fn refuse_writes(&self) -> Result<()> {
         self.options.refuse_writes(self.rpc.at())
     }
 
     /// Replaces the pin of holder `from` with a pin of `to`. Returns `false` if `from` was not
     /// pinned.
-    pub(super) async fn move_pin(&self, from: &Cid, to: &Cid) -> Result<bool, BackendError> {
+    pub(super) async fn move_pin(&self, from: &Cid, to: &Cid) -> Result<bool> {
         let (from, to) = (from.to_string(), to.to_string());
         let arguments = [
             ("arg", from.as_str()),
@@ -213,7 +213,7 @@ impl KuboBackend {
 
     /// Fails with `Full` if `bytes` exceed the free space. Kubo does not enforce `StorageMax`
     /// itself.
-    pub(super) async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<(), BackendError> {
+    pub(super) async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
         if self.room.take(bytes) {
             return Ok(());
         }
@@ -231,7 +231,7 @@ impl KuboBackend {
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
-    async fn space(&self) -> Result<Usage, BackendError> {
+    async fn space(&self) -> Result<Usage> {
         let size: Size = self.rpc.ask("repo/stat", &[("size-only", "true")]).await?;
         let max = self.options.capacity.unwrap_or(size.storage_max);
         let capacity = (max < NO_LIMIT).then_some(max);
@@ -253,7 +253,7 @@ impl Pinned for KuboBackend {
         index_key(id)
     }
 
-    async fn pins(&self) -> Result<Pins, BackendError> {
+    async fn pins(&self) -> Result<Pins> {
         let arguments = [("type", "recursive"), ("stream", "true")];
         let listing = self.rpc.send("pin/ls", &arguments, None).await?;
         if self.locks_while_listing {
@@ -269,7 +269,7 @@ impl NameStore for KuboBackend {
         &self.holders
     }
 
-    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
+    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
         let filter = self.holders.pin_name(prefix);
         // Kubo matches the filter anywhere in a name; `as_name` drops matches that are not
         // prefixes.
@@ -283,12 +283,7 @@ impl NameStore for KuboBackend {
         Ok(found)
     }
 
-    async fn pin_name(
-        &self,
-        pin_name: &str,
-        holder: &Cid,
-        is_listed: bool,
-    ) -> Result<(), BackendError> {
+    async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
         if is_listed {
             return Ok(());
         }
@@ -303,7 +298,7 @@ impl NameStore for KuboBackend {
         self.rpc.send("pin/add", &arguments, None).await?.whole(1 << 16).await.map(drop)
     }
 
-    async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
+    async fn unpin(&self, holder: &Cid) -> Result<bool> {
         let argument = holder.to_string();
         match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
             Ok(response) => response.whole(1 << 16).await.map(|_| true),
@@ -335,11 +330,11 @@ impl Backend for KuboBackend {
         }
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         let _alone = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
@@ -350,7 +345,7 @@ impl Backend for KuboBackend {
         (!self.imports_only.load(Ordering::Relaxed)).then_some(256 << 10)
     }
 
-    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_writes()?;
         let turn =
             self.put_locks.lock_cids(leaves.rows().iter().map(|(id, _)| *id).collect()).await;
@@ -365,25 +360,25 @@ impl Backend for KuboBackend {
         }
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         check::slice(cid, range, self.rpc.bytes(cid).await?)
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.check_block(cids).await
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         self.delete_all(cids).await
     }
 
     /// Lists individually pinned blocks first, then the blocks pinned through inventories.
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         if from.is_none() || self.inventories.is_stale() {
             self.refresh().await?;
         }
@@ -414,25 +409,25 @@ impl Backend for KuboBackend {
         }
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
         crate::backends::ipfs::names::point(self, name, cid).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         crate::backends::ipfs::names::all(self, prefix).await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
         crate::backends::ipfs::names::forget(self, name).await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.space().await
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.listings.forget_old();
         self.rpc.renew().await?;
         self.rpc.ask::<Version>("version", &[]).await?;

@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde::Deserialize;
 
 use super::error::of_message;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::holder::{raw, unpinned};
@@ -28,7 +28,7 @@ struct Removed {
 
 impl Rpc {
     /// Returns the length of a block, or `None` if Kubo does not store it.
-    pub async fn length(&self, id: &Cid) -> Result<Option<u64>, BackendError> {
+    pub async fn length(&self, id: &Cid) -> Result<Option<u64>> {
         match self.ask::<Stat>("block/stat", &[("arg", &raw(id).to_string())]).await {
             Ok(stat) => Ok(Some(stat.size)),
             Err(error) if is_absent(&error) => Ok(None),
@@ -37,18 +37,18 @@ impl Rpc {
     }
 
     /// Reads a block from Kubo's local store, without verifying it.
-    pub async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
+    pub async fn bytes(&self, id: &Cid) -> Result<Bytes> {
         let argument = raw(id).to_string();
         self.read(id, &[("arg", &argument), ("offline", "true")]).await
     }
 
     /// Reads a block, letting Kubo search the network for up to `max`.
-    pub async fn fetch(&self, id: &Cid, max: Duration) -> Result<Bytes, BackendError> {
+    pub async fn fetch(&self, id: &Cid, max: Duration) -> Result<Bytes> {
         let (argument, max) = (raw(id).to_string(), format!("{}s", max.as_secs()));
         self.read(id, &[("arg", &argument), ("timeout", &max)]).await
     }
 
-    async fn read(&self, id: &Cid, arguments: &[(&str, &str)]) -> Result<Bytes, BackendError> {
+    async fn read(&self, id: &Cid, arguments: &[(&str, &str)]) -> Result<Bytes> {
         let response = self.request(Method::POST, "block/get", arguments, None).await;
         let response = response.map_err(|error| {
             if is_absent(&error) {
@@ -61,7 +61,7 @@ impl Rpc {
     }
 
     /// Removes Kubo's copy of `block` if it is corrupt, so that a put can replace it.
-    pub async fn remove_if_corrupt(&self, block: &Block) -> Result<(), BackendError> {
+    pub async fn remove_if_corrupt(&self, block: &Block) -> Result<()> {
         for _ in 0..2 {
             match self.bytes(&block.cid).await {
                 Ok(bytes) if bytes == block.data => return Ok(()),
@@ -75,7 +75,7 @@ impl Rpc {
     }
 
     /// Removes a corrupt block even if it is pinned, because Kubo never overwrites a block.
-    async fn remove(&self, id: &Cid) -> Result<(), BackendError> {
+    async fn remove(&self, id: &Cid) -> Result<()> {
         tracing::warn!(backend = %self.at(), %id, "replacing a corrupt block");
         let argument = unpinned(id).to_string();
         let mut response =

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::inventory::Row;
 use crate::backends::backend::ListPage;
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{Index, label};
 use crate::types::{Cid, cid};
 
@@ -54,7 +54,7 @@ impl InventoryIndex {
     ///
     /// # Errors
     /// `Other` if the index cannot be created, for example for lack of space.
-    pub fn open(folder: &str, dir: Option<&Path>) -> Result<Self, BackendError> {
+    pub fn open(folder: &str, dir: Option<&Path>) -> Result<Self> {
         let hash = cid::sha256(format!("cairn inventories {folder}").as_bytes());
         let mut backend_id = [0; 16];
         backend_id.copy_from_slice(&hash[..16]);
@@ -75,7 +75,7 @@ impl InventoryIndex {
     }
 
     /// Adds a pinned inventory to the index.
-    pub fn add(&self, holder: &Cid, rows: &[Row]) -> Result<(), BackendError> {
+    pub fn add(&self, holder: &Cid, rows: &[Row]) -> Result<()> {
         let row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
         let bytes = rows.iter().map(|(_, len)| len).sum();
         let rows = rows.iter().map(row).collect();
@@ -85,24 +85,20 @@ impl InventoryIndex {
 
     /// Returns the key of each inventory that lists block `id`, with the listed length. If `len` is
     /// given, only entries of that length match.
-    pub(super) fn of(
-        &self,
-        id: &Cid,
-        len: Option<u64>,
-    ) -> Result<Vec<(String, u64)>, BackendError> {
+    pub(super) fn of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>> {
         let all = self.index.find_all(id).map_err(|error| local(&error))?;
         let all = all.into_iter().map(|at| (at.pack, u64::from(at.len)));
         Ok(all.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
     }
 
     /// Returns whether any indexed inventory lists block `id`.
-    pub fn has(&self, id: &Cid) -> Result<bool, BackendError> {
+    pub fn has(&self, id: &Cid) -> Result<bool> {
         self.of(id, None).map(|all| !all.is_empty())
     }
 
     /// Lists up to `limit` blocks in digest order, starting after the cursor `after`. An empty
     /// cursor starts at the first block.
-    pub fn page(&self, after: &str, limit: usize) -> Result<ListPage, BackendError> {
+    pub fn page(&self, after: &str, limit: usize) -> Result<ListPage> {
         let refuse = |_| check::invalid_cursor(after);
         let after: Option<Cid> =
             if after.is_empty() { None } else { Some(after.parse().map_err(refuse)?) };

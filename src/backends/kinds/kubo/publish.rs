@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::error::is_not_pinned;
 use super::store::all_pinned;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::error::is_absent;
 use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head};
@@ -66,7 +66,7 @@ fn broken(error: &io::Error) -> BackendError {
 }
 
 /// Reads only the header of a `CARv1` archive and returns its root.
-async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid, BackendError> {
+async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
     let mut header = Vec::new();
     let (mut len, mut shift) = (0u64, 0);
     loop {
@@ -141,7 +141,7 @@ impl Publisher {
     ///
     /// # Errors
     /// `Denied` if the secret cannot be read, `Invalid` for bad certificates.
-    pub(crate) fn new(address: &Address, name: &str) -> Result<Self, BackendError> {
+    pub(crate) fn new(address: &Address, name: &str) -> Result<Self> {
         // Volume folders never contain a colon, so this cannot collide with one.
         Ok(Self { rpc: Rpc::new(address)?, holders: Holders::new(&format!("publish:{name}")) })
     }
@@ -151,11 +151,7 @@ impl Publisher {
     ///
     /// # Errors
     /// Fails if Kubo fails or the archive is truncated. Nothing is pinned in that case.
-    pub async fn take_in(
-        &self,
-        archive: OwnedFd,
-        is_whole: oneshot::Receiver<()>,
-    ) -> Result<Cid, BackendError> {
+    pub async fn take_in(&self, archive: OwnedFd, is_whole: oneshot::Receiver<()>) -> Result<Cid> {
         let archive = pipe::Receiver::from_owned_fd(archive);
         let mut archive = archive.map_err(|error| broken(&error))?;
         let root = root_of(&mut archive).await?;
@@ -179,7 +175,7 @@ impl Publisher {
         Ok(root)
     }
 
-    fn holder(&self, root: &Cid) -> Result<Cid, BackendError> {
+    fn holder(&self, root: &Cid) -> Result<Cid> {
         self.holders.of_tree(root).ok_or_else(|| {
             let message = format!("{root} has a hash function that cannot be pinned here");
             BackendError::new(ErrorKind::Invalid, message)
@@ -187,7 +183,7 @@ impl Publisher {
     }
 
     /// Returns the (holder, root) pairs that are pinned for this publication.
-    async fn pinned_roots(&self) -> Result<Vec<(Cid, Cid)>, BackendError> {
+    async fn pinned_roots(&self) -> Result<Vec<(Cid, Cid)>> {
         let arguments = [("type", "recursive"), ("stream", "true")];
         let mut pins = Pins(self.rpc.send("pin/ls", &arguments, None).await?);
         let mut found = Vec::new();
@@ -201,7 +197,7 @@ impl Publisher {
     ///
     /// # Errors
     /// Fails if a Kubo request fails.
-    pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize, BackendError> {
+    pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize> {
         let kept = root.map(|root| self.holder(root)).transpose()?;
         let mut ended = 0;
         for (holder, _) in self.pinned_roots().await?.iter().filter(|(pin, _)| Some(*pin) != kept) {
@@ -216,7 +212,7 @@ impl Publisher {
         Ok(ended)
     }
 
-    async fn files(&self, verb: &str, arguments: &[(&str, &str)]) -> Result<(), BackendError> {
+    async fn files(&self, verb: &str, arguments: &[(&str, &str)]) -> Result<()> {
         let response = self.rpc.send(&format!("files/{verb}"), arguments, None).await?;
         response.whole(1 << 16).await.map(drop)
     }
@@ -226,7 +222,7 @@ impl Publisher {
     ///
     /// # Errors
     /// `Invalid` if `path` is malformed or holds something else.
-    pub async fn show_at(&self, path: &str, root: Option<&Cid>) -> Result<(), BackendError> {
+    pub async fn show_at(&self, path: &str, root: Option<&Cid>) -> Result<()> {
         if !path.starts_with('/') || path.ends_with('/') {
             return Err(BackendError::invalid(format!(
                 "{path} is not a valid MFS path: write /NAME"
@@ -268,7 +264,7 @@ impl Publisher {
     ///
     /// # Errors
     /// Fails if a Kubo request fails.
-    pub async fn name(&self, key: &str, root: &Cid) -> Result<String, BackendError> {
+    pub async fn name(&self, key: &str, root: &Cid) -> Result<String> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Entry {

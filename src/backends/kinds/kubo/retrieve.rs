@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::rpc::Rpc;
 use crate::types::Cid;
@@ -43,7 +43,7 @@ impl Retriever {
     ///
     /// # Errors
     /// `Denied` if the secret cannot be read, `Invalid` for bad certificates.
-    pub(crate) fn new(address: &Address) -> Result<Self, BackendError> {
+    pub(crate) fn new(address: &Address) -> Result<Self> {
         Ok(Self { rpc: Rpc::new(address)? })
     }
 
@@ -51,7 +51,7 @@ impl Retriever {
     ///
     /// # Errors
     /// Fails if the Kubo request fails.
-    pub async fn addresses(&self) -> Result<Vec<String>, BackendError> {
+    pub async fn addresses(&self) -> Result<Vec<String>> {
         let reported: Identity = self.rpc.ask("id", &[]).await?;
         let mut addresses = reported.addresses.unwrap_or_default();
         addresses.sort_by_key(|one| one.starts_with("/ip4/127.") || one.starts_with("/ip6/::1/"));
@@ -73,7 +73,7 @@ impl Retriever {
         root: &Cid,
         origins: &[String],
         to: &mut (impl AsyncWrite + Unpin + Send),
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         join_all(origins.iter().take(ADDRESSES_MAX).map(|origin| self.connect_to(origin))).await;
         let root = root.to_string();
         let nobody = |_| {

@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::backend::KuboBackend;
 use super::inventory::{self, Row};
 use super::store::CONCURRENCY;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::listing::{NameStore, Pinned};
 use crate::types::{Block, Cid};
 
@@ -29,7 +29,7 @@ use crate::types::{Block, Cid};
 const ATTEMPTS_MAX: usize = 8;
 
 /// Parses an index key, which is the CID of the inventory's holder.
-fn holder(key: &str) -> Result<Cid, BackendError> {
+fn holder(key: &str) -> Result<Cid> {
     key.parse()
         .map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is not a valid CID")))
 }
@@ -37,7 +37,7 @@ fn holder(key: &str) -> Result<Cid, BackendError> {
 impl KuboBackend {
     /// Reloads the pinned inventories from Kubo, unless another task started a reload after this
     /// call began.
-    pub(crate) async fn refresh(&self) -> Result<(), BackendError> {
+    pub(crate) async fn refresh(&self) -> Result<()> {
         let since = Instant::now();
         let mut asked = self.inventories.asked.lock().await;
         if asked.is_some_and(|asked| asked >= since) {
@@ -46,7 +46,7 @@ impl KuboBackend {
         self.read_pins(&mut asked).await
     }
 
-    async fn read_pins(&self, asked: &mut Option<Instant>) -> Result<(), BackendError> {
+    async fn read_pins(&self, asked: &mut Option<Instant>) -> Result<()> {
         let inventories = &self.inventories;
         let (now, invalidations) =
             (Instant::now(), inventories.invalidations.load(Ordering::Acquire));
@@ -79,7 +79,7 @@ impl KuboBackend {
     }
 
     /// Returns the blocks that an inventory lists, or `None` if it is lost or corrupt.
-    async fn inventory(&self, id: &Cid) -> Result<Option<Vec<Row>>, BackendError> {
+    async fn inventory(&self, id: &Cid) -> Result<Option<Vec<Row>>> {
         let read = match self.rpc.bytes(id).await {
             Ok(bytes) => inventory::decode(id, &bytes),
             Err(error) => Err(error),
@@ -98,7 +98,7 @@ impl KuboBackend {
         }
     }
 
-    async fn is_whole(&self, key: &str) -> Result<bool, BackendError> {
+    async fn is_whole(&self, key: &str) -> Result<bool> {
         let holder = holder(key)?;
         let Some(id) = self.holders.inventory_of(&holder) else { return Ok(false) };
         Ok(self.is_held(&holder).await? && self.inventory(&id).await?.is_some())
@@ -107,11 +107,7 @@ impl KuboBackend {
     /// Returns which of `blocks`, whose data Kubo has, are protected by one of this folder's pins.
     /// With `surely`, reloads the pins before omitting a block, so that pins made by other writers
     /// count too.
-    pub(crate) async fn held(
-        &self,
-        blocks: &[Row],
-        surely: bool,
-    ) -> Result<HashSet<Cid>, BackendError> {
+    pub(crate) async fn held(&self, blocks: &[Row], surely: bool) -> Result<HashSet<Cid>> {
         if blocks.is_empty() {
             return Ok(HashSet::new());
         }
@@ -135,7 +131,7 @@ impl KuboBackend {
         Ok(held)
     }
 
-    async fn held_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>, BackendError> {
+    async fn held_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
         // Terminates because every iteration but the last drops an inventory from the index.
         loop {
             let (mut held, mut keys) = (HashSet::new(), BTreeSet::new());
@@ -165,7 +161,7 @@ impl KuboBackend {
     pub(crate) async fn remove_from_inventories(
         &self,
         cids: &HashSet<Cid>,
-    ) -> Result<HashMap<Cid, u64>, BackendError> {
+    ) -> Result<HashMap<Cid, u64>> {
         let (inventories, mut lengths) = (&self.inventories, HashMap::new());
         let mut asked = inventories.asked.lock().await;
         for _ in 0..ATTEMPTS_MAX {
@@ -192,7 +188,7 @@ impl KuboBackend {
     }
 
     /// Replaces the inventories `keys` with ones that omit `cids`.
-    async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<(), BackendError> {
+    async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<()> {
         let change = self.inventories.change();
         let reads: Vec<_> = keys.iter().map(|key| self.without(key, cids)).collect();
         let changes: Vec<Option<ShrunkInventory>> =
@@ -217,11 +213,7 @@ impl KuboBackend {
 
     /// Builds the replacement for inventory `key` without `cids`. Returns `None` if the inventory
     /// is lost.
-    async fn without(
-        &self,
-        key: &str,
-        cids: &HashSet<Cid>,
-    ) -> Result<Option<ShrunkInventory>, BackendError> {
+    async fn without(&self, key: &str, cids: &HashSet<Cid>) -> Result<Option<ShrunkInventory>> {
         let old = holder(key)?;
         let Some(id) = self.holders.inventory_of(&old) else { return Ok(None) };
         let Some(mut rows) = self.inventory(&id).await? else { return Ok(None) };
@@ -231,14 +223,14 @@ impl KuboBackend {
     }
 
     /// Encodes a new inventory of `rows` and returns its holder and its block.
-    pub(crate) fn inventory_of(&self, rows: &[Row]) -> Result<(Cid, Block), BackendError> {
+    pub(crate) fn inventory_of(&self, rows: &[Row]) -> Result<(Cid, Block)> {
         let block = inventory::encode(Uuid::new_v4(), rows)?;
         let holder = self.holders.of_inventory(&block.cid, rows.len() as u64);
         let refuse = || BackendError::new(ErrorKind::Other, "an inventory has no holder");
         Ok((holder.ok_or_else(refuse)?, block))
     }
 
-    async fn store_inventories(&self, changes: &[ShrunkInventory]) -> Result<(), BackendError> {
+    async fn store_inventories(&self, changes: &[ShrunkInventory]) -> Result<()> {
         let new: Vec<&Block> =
             changes.iter().filter_map(|change| change.new.as_ref()).map(|(_, new)| new).collect();
         self.import_unpinned(&new).await
@@ -246,7 +238,7 @@ impl KuboBackend {
 
     /// Swaps in the new pin, or unpins an emptied inventory. Returns `false` if the old one was no
     /// longer pinned.
-    async fn replace(&self, change: &ShrunkInventory) -> Result<bool, BackendError> {
+    async fn replace(&self, change: &ShrunkInventory) -> Result<bool> {
         match &change.new {
             Some((new, _)) => self.move_pin(&change.old, new).await,
             None => self.unpin(&change.old).await,

@@ -14,7 +14,7 @@ use super::error::{is_not_pinned, of_message};
 use super::inventory::{self, Row};
 use crate::backends::backend::Presence;
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::http::rpc::Answer;
 use crate::backends::ipfs::car::{form, generations};
@@ -48,11 +48,7 @@ pub(crate) struct Link {
 }
 
 /// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
-pub(crate) async fn all_pinned(
-    at: &str,
-    mut response: Answer,
-    holders: &[Cid],
-) -> Result<(), BackendError> {
+pub(crate) async fn all_pinned(at: &str, mut response: Answer, holders: &[Cid]) -> Result<()> {
     let mut waited: HashSet<Cid> = holders.iter().copied().collect();
     while let Some(line) = response.line::<Imported>().await? {
         let Some(root) = line.root else { continue };
@@ -75,7 +71,7 @@ pub(crate) async fn all_pinned(
 }
 
 impl KuboBackend {
-    pub(crate) async fn is_held(&self, holder: &Cid) -> Result<bool, BackendError> {
+    pub(crate) async fn is_held(&self, holder: &Cid) -> Result<bool> {
         let argument = holder.to_string();
         let arguments = [("arg", argument.as_str()), ("type", "recursive")];
         match self.rpc.send("pin/ls", &arguments, None).await {
@@ -86,7 +82,7 @@ impl KuboBackend {
     }
 
     /// Checks whether Kubo has data for `id`, pinned or not.
-    async fn has_bytes(&self, id: &Cid) -> Result<Presence, BackendError> {
+    async fn has_bytes(&self, id: &Cid) -> Result<Presence> {
         let is_inconclusive =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid);
         let mut found = self.rpc.length(id).await;
@@ -105,7 +101,7 @@ impl KuboBackend {
         }
     }
 
-    pub(crate) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(crate) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let probes: Vec<_> = cids.iter().map(|id| self.has_bytes(id)).collect();
         let found: Vec<Presence> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
         let pinned_roots = cids.iter().zip(&found).filter_map(|(id, found)| match found {
@@ -129,7 +125,7 @@ impl KuboBackend {
     /// each block and holds its GC lock from the first byte until the last holder is pinned, so no
     /// block is ever stored but collectable. Kubo pins in arbitrary order, so a node is uploaded
     /// only after its children are pinned.
-    pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
             let due = self.due(generation).await?;
@@ -146,7 +142,7 @@ impl KuboBackend {
     ///
     /// Pinned blocks are skipped. Kubo removes an existing pin before recreating it, and a crash in
     /// between would unpin data that others rely on.
-    async fn due<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>, BackendError> {
+    async fn due<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>> {
         let mut seen = HashSet::new();
         blocks.retain(|block| seen.insert(block.cid));
         // A single block gets a holder derived from its CID, which must not be pinned twice, so
@@ -185,7 +181,7 @@ impl KuboBackend {
 
     /// Uploads `blocks` under shared inventory pins, since a pin costs as much as a few small
     /// blocks.
-    async fn import(&self, blocks: &[&Block]) -> Result<(), BackendError> {
+    async fn import(&self, blocks: &[&Block]) -> Result<()> {
         let (mut holders, mut inventories) = (Vec::new(), Vec::new());
         for part in blocks.chunks(inventory::BLOCKS_MAX) {
             let rows: Vec<Row> = part.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
@@ -209,7 +205,7 @@ impl KuboBackend {
     }
 
     /// Uploads `blocks` and pins `holders` in one request.
-    async fn import_pinned(&self, holders: &[Cid], blocks: &[&Block]) -> Result<(), BackendError> {
+    async fn import_pinned(&self, holders: &[Cid], blocks: &[&Block]) -> Result<()> {
         let arguments = [
             ("pin-roots", "true"),
             ("stats", "false"),
@@ -226,7 +222,7 @@ impl KuboBackend {
     /// needs it.
     ///
     /// `block/rm` is unsafe here: it only checks pins under the exact CID, and ignores MFS files.
-    pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         let cids: HashSet<Cid> = cids.iter().copied().collect();
         let lengths = self.remove_from_inventories(&cids).await?;
         let ends: Vec<_> = cids.iter().map(|id| self.unpin_block(id, lengths.get(id))).collect();
@@ -248,7 +244,7 @@ impl KuboBackend {
 
     /// Removes a block's individual pin. Returns the block's CID if the pin can only be found by a
     /// scan. `len` is the length that an inventory listed for the block, if any.
-    async fn unpin_block(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>, BackendError> {
+    async fn unpin_block(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>> {
         if let Some(len) = len {
             return self.unpin(&self.holders.of(id, *len)?).await.map(|_| None);
         }

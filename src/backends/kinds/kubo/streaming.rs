@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use super::backend::KuboBackend;
 use super::inventory::{self, Row};
 use super::store::Link;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head, in_form};
 use crate::backends::ipfs::car::form;
 use crate::backends::ipfs::holder::raw;
@@ -57,7 +57,7 @@ struct Stats {
 
 impl KuboBackend {
     /// Uploads leaves that are expected to be new. Data that Kubo already has is left unchanged.
-    pub(crate) async fn put_streamed(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    pub(crate) async fn put_streamed(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_beyond_capacity(leaves.bytes()).await?;
         for rows in leaves.rows().chunks(inventory::BLOCKS_MAX) {
             let change = self.inventories.change();
@@ -77,7 +77,7 @@ impl KuboBackend {
     }
 
     /// Stores and pins an inventory, whether or not its blocks exist yet.
-    async fn pin_first(&self, holder: &Cid, inventory: &Block) -> Result<(), BackendError> {
+    async fn pin_first(&self, holder: &Cid, inventory: &Block) -> Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             self.import_unpinned(&[inventory]).await?;
             self.pin(holder).await?;
@@ -94,7 +94,7 @@ impl KuboBackend {
     }
 
     /// Pins a holder without traversing its descendants.
-    pub(crate) async fn pin(&self, holder: &Cid) -> Result<(), BackendError> {
+    pub(crate) async fn pin(&self, holder: &Cid) -> Result<()> {
         let arguments = [
             ("pin", "true"),
             ("hash", "identity"),
@@ -112,7 +112,7 @@ impl KuboBackend {
     }
 
     /// Uploads small blocks without pinning them; the caller pins them separately.
-    pub(crate) async fn import_unpinned(&self, blocks: &[&Block]) -> Result<(), BackendError> {
+    pub(crate) async fn import_unpinned(&self, blocks: &[&Block]) -> Result<()> {
         let Some(first) = blocks.first() else { return Ok(()) };
         let body = form(&[first.cid], blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
@@ -121,12 +121,7 @@ impl KuboBackend {
         response.whole(1 << 16).await.map(drop)
     }
 
-    async fn import_streamed(
-        &self,
-        root: &Cid,
-        rows: &[Row],
-        leaves: &Leaves,
-    ) -> Result<(), BackendError> {
+    async fn import_streamed(&self, root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<()> {
         let archive = Archive::new(root, rows, leaves)?;
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(archive)));
         let arguments = [&UNPINNED[..], &[("stats", "true"), ("offline", "true")]].concat();
@@ -154,14 +149,14 @@ enum Part {
 struct Archive {
     parts: VecDeque<Part>,
     rows: VecDeque<Row>,
-    reads: VecDeque<JoinHandle<Result<Bytes, BackendError>>>,
+    reads: VecDeque<JoinHandle<Result<Bytes>>>,
     leaves: Leaves,
     /// Number of bytes still to send.
     left: u64,
 }
 
 impl Archive {
-    fn new(root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<Self, BackendError> {
+    fn new(root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<Self> {
         let refuse = |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
         let mut text = form_head(&[]).into_bytes();
         text.extend(encode_header(&[*root]).map_err(refuse)?);
@@ -186,7 +181,7 @@ impl Body for Archive {
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BackendError>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>>>> {
         while self.reads.len() < READAHEAD
             && let Some(row) = self.rows.pop_front()
         {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
@@ -209,7 +209,7 @@ impl MemoryBackend {
     }
 
     /// Counts the call, applies the delay and returns any injected error.
-    async fn enter(&self, operation: Operation) -> Result<(), BackendError> {
+    async fn enter(&self, operation: Operation) -> Result<()> {
         let delay = {
             let mut state = self.state.lock();
             *state.calls.entry(operation).or_insert(0) += 1;
@@ -244,7 +244,7 @@ impl MemoryBackend {
         BackendError::new(kind, message)
     }
 
-    fn store(&self, block: &Block) -> Result<(), BackendError> {
+    fn store(&self, block: &Block) -> Result<()> {
         check::block(block)?;
         let mut state = self.state.lock();
         let key = block.cid.to_string();
@@ -290,12 +290,12 @@ impl Backend for MemoryBackend {
         }
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.enter(Operation::Put).await?;
         self.store(block)
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.enter(Operation::PutMany).await?;
         blocks.iter().try_for_each(|block| self.store(block))
     }
@@ -304,7 +304,7 @@ impl Backend for MemoryBackend {
         self.state.lock().leaves_from
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         self.enter(Operation::Get).await?;
         let state = self.state.lock();
         let Some((_, data)) = state.blocks.get(&cid.to_string()) else {
@@ -317,7 +317,7 @@ impl Backend for MemoryBackend {
         Ok(data.slice(range.start as usize..range.end as usize))
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.enter(Operation::Presence).await?;
         let state = self.state.lock();
         let find = |cid: &Cid| match state.blocks.get(&cid.to_string()) {
@@ -327,13 +327,13 @@ impl Backend for MemoryBackend {
         Ok(cids.iter().map(find).collect())
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.enter(Operation::Delete).await?;
         self.state.lock().blocks.remove(&cid.to_string());
         Ok(())
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.enter(Operation::DeleteMany).await?;
         let mut state = self.state.lock();
         for cid in cids {
@@ -342,7 +342,7 @@ impl Backend for MemoryBackend {
         Ok(())
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.enter(Operation::List).await?;
         let mut state = self.state.lock();
         let start = from.map_or(Bound::Unbounded, Bound::Excluded);
@@ -358,14 +358,14 @@ impl Backend for MemoryBackend {
         Ok(ListPage { blocks, next })
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.enter(Operation::PutName).await?;
         check::name(name)?;
         self.state.lock().names.insert(name.to_owned(), *cid);
         Ok(())
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.enter(Operation::Names).await?;
         let mut state = self.state.lock();
         let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
@@ -378,14 +378,14 @@ impl Backend for MemoryBackend {
         Ok(names)
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.enter(Operation::DeleteName).await?;
         check::name(name)?;
         self.state.lock().names.remove(name);
         Ok(())
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.enter(Operation::Usage).await?;
         let state = self.state.lock();
         let used = state.used();
@@ -396,7 +396,7 @@ impl Backend for MemoryBackend {
         })
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.enter(Operation::Probe).await
     }
 }

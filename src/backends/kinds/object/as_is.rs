@@ -9,7 +9,7 @@ use opendal::options::{ListOptions, ReadOptions};
 
 use super::error::{explain, status_of};
 use super::store::Store;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client;
 use crate::backends::layout::as_is::{FileVisitor, Files};
 
@@ -24,9 +24,9 @@ impl Objects {
     /// Returns `Unavailable` if the prefix is empty. Other errors are mapped from the store's
     /// response.
     pub fn open(
-        make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
+        make: impl Fn() -> Result<Store> + Send + 'static,
         deadline: std::time::Duration,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let store = make()?;
         // Connections are tied to the runtime that created them, so this check uses a separate
         // store.
@@ -64,7 +64,7 @@ impl Files for Objects {
         self.0.about.domain.clone()
     }
 
-    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError> {
+    async fn list(&self, each: FileVisitor<'_>) -> Result<()> {
         let fail = |error| self.fail("list", error);
         let options = ListOptions { recursive: true, ..ListOptions::default() };
         let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;
@@ -76,13 +76,13 @@ impl Files for Objects {
         Ok(())
     }
 
-    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, path: &str) -> Result<Option<u64>> {
         let found = absent_or(self.0.small.stat(path).await);
         let found = found.map_err(|error| self.fail(&format!("stat {path} in"), error))?;
         Ok(found.map(|found| found.content_length()))
     }
 
-    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         let wanted = range.end - range.start;
         if wanted == 0 {
             return Ok(Some(Bytes::new()));
@@ -93,7 +93,7 @@ impl Files for Objects {
         Ok(found.map(|data| data.to_bytes()).filter(|data| data.len() as u64 == wanted))
     }
 
-    async fn check(&self) -> Result<(), BackendError> {
+    async fn check(&self) -> Result<()> {
         let fail = |error| self.fail("list", error);
         let options = ListOptions { limit: Some(2), recursive: true, ..ListOptions::default() };
         let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;

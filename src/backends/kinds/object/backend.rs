@@ -15,7 +15,7 @@ use super::capacity::Counter;
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::http::client;
 use crate::backends::journal::JournalStore;
 use crate::backends::layout::pack::{Limits, PackBackend};
@@ -38,11 +38,11 @@ impl ObjectBackend {
     /// be created; `Unsupported` for a newer format; and `Invalid` if the prefix contains unrelated
     /// objects. Other errors are mapped from the store's response.
     pub fn open(
-        make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
+        make: impl Fn() -> Result<Store> + Send + 'static,
         options: PlaceOptions,
         create: bool,
         deadline: Duration,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let writable = !options.read_only;
         let store = make()?;
         // Connections are tied to the runtime that created them, so opening uses a separate store.
@@ -66,17 +66,13 @@ impl ObjectBackend {
     }
 
     /// Adds the pack layout, which groups blocks into shared objects.
-    pub fn with_packs(
-        self,
-        limits: Limits,
-        cache_dir: Option<&Path>,
-    ) -> Result<PackBackend, BackendError> {
+    pub fn with_packs(self, limits: Limits, cache_dir: Option<&Path>) -> Result<PackBackend> {
         let packs = Arc::new(super::packs::Packs(Arc::clone(&self.bucket)));
         let id = self.bucket.id;
         PackBackend::new(self.kind(), (Arc::new(self), packs), id, limits, cache_dir)
     }
 
-    pub(super) fn refuse_writes(&self) -> Result<(), BackendError> {
+    pub(super) fn refuse_writes(&self) -> Result<()> {
         self.options.refuse_writes(&self.bucket.store.about.location)
     }
 }
@@ -107,64 +103,64 @@ impl Backend for ObjectBackend {
         (!self.bucket.store.is_on_chain).then_some(self)
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         self.bucket.put_all(blocks).await
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         self.bucket.get(cid, range).await
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.bucket.presence(cids).await
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         self.bucket.check_disk().await?;
         self.bucket.delete_all(cids).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let page = self.bucket.list(from, limit).await?;
         self.bucket.check().await?;
         Ok(page)
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
         self.bucket.check_disk().await?;
         self.bucket.put_name(name, cid).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let found = self.bucket.names(prefix).await?;
         self.bucket.check().await?;
         Ok(found)
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
         self.bucket.check_disk().await?;
         self.bucket.delete_name(name).await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.bucket.check().await?;
         let (size, free) = self.bucket.room().await?;
         Ok(capacity::usage(&self.bucket, self.options.capacity, size, free))
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         let store = &self.bucket.store;
         if let Some(extension) = &store.extension {
             extension.probe().await?;
@@ -177,7 +173,7 @@ impl Backend for ObjectBackend {
         }
     }
 
-    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let found = self.bucket.look_up(cids).await?;
         self.bucket.check_disk().await.map(|()| found)
     }
@@ -194,7 +190,7 @@ impl Backend for ObjectBackend {
         self.bucket.store.extension.as_ref()?.locked_until()
     }
 
-    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+    async fn run_trial(&self, trial: Trial) -> Result<bool> {
         self.refuse_writes()?;
         self.bucket.run_trial(trial).await
     }

@@ -16,7 +16,7 @@ use super::keys::{BLOCKS, key_of, key_of_cid};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::backend::{ListPage, Presence};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::notice::Topic;
 use crate::types::{Block, Cid, cid, printable};
 
@@ -29,7 +29,7 @@ fn is_missing(error: &opendal::Error) -> bool {
 
 impl Bucket {
     /// Returns whether no block is a separate object, so that looking for one needs no request.
-    async fn has_only_packs(&self) -> Result<bool, BackendError> {
+    async fn has_only_packs(&self) -> Result<bool> {
         if !self.store.packs_only || self.wrote_blocks.load(Ordering::Acquire) {
             return Ok(false);
         }
@@ -41,7 +41,7 @@ impl Bucket {
     /// Uploads `blocks`. Consecutive raw blocks are uploaded concurrently, and a node only after
     /// all blocks before it are stored. A crash therefore leaves a prefix, as the `Backend` trait
     /// requires.
-    pub(crate) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(crate) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         check_capacity(self, blocks).await?;
         let mut rest = blocks;
@@ -58,7 +58,7 @@ impl Bucket {
         Ok(())
     }
 
-    async fn put_one(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put_one(&self, block: &Block) -> Result<()> {
         let text = block.cid.to_string();
         let key = key_of(&text);
         self.wrote_blocks.store(true, Ordering::Release);
@@ -130,11 +130,7 @@ impl Bucket {
     }
 
     /// Downloads a block, or the given byte range of it.
-    pub(crate) async fn get(
-        &self,
-        cid: &Cid,
-        range: Option<Range<u64>>,
-    ) -> Result<Bytes, BackendError> {
+    pub(crate) async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let text = cid.to_string();
         let key = key_of(&text);
         let action = format!("read block {text} in");
@@ -179,7 +175,7 @@ impl Bucket {
         Err(corrupt("was returned with the wrong length"))
     }
 
-    async fn length_of(&self, cid: &Cid, key: &str, action: &str) -> Result<u64, BackendError> {
+    async fn length_of(&self, cid: &Cid, key: &str, action: &str) -> Result<u64> {
         match self.length(key).await.map_err(|error| self.fail(action, error))? {
             Some(len) => Ok(len),
             None => Err(self.missing(cid).await),
@@ -196,7 +192,7 @@ impl Bucket {
         BackendError::new(ErrorKind::NotFound, message)
     }
 
-    async fn presence_of(&self, cid: &Cid) -> Result<Presence, BackendError> {
+    async fn presence_of(&self, cid: &Cid) -> Result<Presence> {
         let key = key_of_cid(cid);
         let fail = |error| self.fail(&format!("check for block {cid} in"), error);
         let is_inconclusive =
@@ -224,7 +220,7 @@ impl Bucket {
     }
 
     /// Returns whether each block's object exists.
-    pub(crate) async fn look_up(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(crate) async fn look_up(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         if self.has_only_packs().await? {
             return Ok(vec![Presence::Absent; cids.len()]);
         }
@@ -233,7 +229,7 @@ impl Bucket {
     }
 
     /// Returns whether each block is stored.
-    pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let found = self.look_up(cids).await?;
         // Check after the lookups: `Absent` is valid only if the backend still exists.
         if self.store.is_filesystem || found.contains(&Presence::Absent) {
@@ -243,7 +239,7 @@ impl Bucket {
     }
 
     /// Deletes blocks, up to 1,000 per request where the store supports batches.
-    pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         let distinct: BTreeSet<&Cid> = cids.iter().collect();
         if distinct.is_empty() || self.has_only_packs().await? {
             return Ok(());
@@ -289,11 +285,7 @@ impl Bucket {
 
     /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
     /// CID of the previous page.
-    pub(crate) async fn list(
-        &self,
-        from: Option<&str>,
-        limit: usize,
-    ) -> Result<ListPage, BackendError> {
+    pub(crate) async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let fail = |error| self.fail("list the blocks of", error);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {

@@ -14,13 +14,13 @@ use super::error::{already_exists, explain, status_of};
 use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::marker::{MARKER, Marker, no_marker};
 use crate::backends::notice::Topic;
 use crate::types::printable;
 
 /// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
-pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, BackendError> {
+pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> {
     let operator = &store.small;
     let location = store.about.location.as_str();
     if let Some(id) = marker(operator, location).await? {
@@ -59,7 +59,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
 
 /// Fails if the prefix holds unrelated objects, so that a bucket in other use is never adopted as a
 /// backend.
-async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(), BackendError> {
+async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<()> {
     let fail = |error| explain(location, "list", error);
     let options = ListOptions { limit: Some(10), recursive: true, ..ListOptions::default() };
     let mut lister = operator.lister_options("", options).await.map_err(fail)?;
@@ -85,7 +85,7 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
 }
 
 /// Returns the ID in the marker, or `None` if there is no marker.
-async fn marker(operator: &Operator, location: &str) -> Result<Option<Uuid>, BackendError> {
+async fn marker(operator: &Operator, location: &str) -> Result<Option<Uuid>> {
     match operator.read(MARKER).await {
         Ok(bytes) => Marker::decode(&bytes.to_vec(), location).map(|marker| Some(marker.id)),
         Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
@@ -97,7 +97,7 @@ impl Bucket {
     /// Fails unless the marker still has the ID that was read at open. This prevents reporting
     /// blocks as missing from a bucket that was deleted, emptied or recreated. Costs one small
     /// read.
-    pub(crate) async fn check(&self) -> Result<(), BackendError> {
+    pub(crate) async fn check(&self) -> Result<()> {
         let location = &self.store.about.location;
         let message = match marker(&self.store.small, location).await? {
             Some(id) if id == self.id => return Ok(()),
@@ -111,12 +111,12 @@ impl Bucket {
     }
 
     /// Runs [`Self::check`] on a filesystem, where a request may succeed on the wrong disk.
-    pub(super) async fn check_disk(&self) -> Result<(), BackendError> {
+    pub(super) async fn check_disk(&self) -> Result<()> {
         if self.store.is_filesystem { self.check().await } else { Ok(()) }
     }
 
     /// Writes a small probe object to check that the store accepts writes.
-    pub(crate) async fn try_write(&self) -> Result<(), BackendError> {
+    pub(crate) async fn try_write(&self) -> Result<()> {
         // Each overwrite would add a version. A store checks permissions before preconditions.
         let if_not_exists = self.is_conditional() && self.store.notices.has(Topic::Versioned);
         let options = WriteOptions { if_not_exists, ..WriteOptions::default() };
@@ -177,7 +177,7 @@ impl Bucket {
     }
 
     /// Returns the total and free space in bytes, if the store reports them.
-    pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>), BackendError> {
+    pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>)> {
         let Some(extension) = &self.store.extension else { return Ok((None, None)) };
         let reported = extension.room(self.store.small.context()).await;
         let (used, free) = reported.map_err(|error| self.fail("query the free space of", error))?;

@@ -16,7 +16,7 @@ use super::bucket::Bucket;
 use super::keys::key_of_cid;
 use super::store::CONCURRENCY;
 use crate::backends::backend::Usage;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::pacing::{request_rate, with_request_rate};
 use crate::types::Block;
 
@@ -151,7 +151,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
     });
 }
 
-async fn count(weak: &Weak<Bucket>) -> Result<(), BackendError> {
+async fn count(weak: &Weak<Bucket>) -> Result<()> {
     let mut from: Option<String> = None;
     loop {
         // Hold a strong reference for one page only, so that the listing stops when the backend is
@@ -173,10 +173,7 @@ async fn count(weak: &Weak<Bucket>) -> Result<(), BackendError> {
 ///
 /// # Errors
 /// As [`refuse_beyond_capacity`], or if an existence check fails.
-pub(super) async fn check_capacity(
-    bucket: &Arc<Bucket>,
-    blocks: &[Block],
-) -> Result<(), BackendError> {
+pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Result<()> {
     let sum = |blocks: &[&Block]| blocks.iter().map(|block| block.data.len() as u64).sum();
     let all: Vec<&Block> = blocks.iter().collect();
     match refuse_beyond_capacity(bucket, sum(&all)).await {
@@ -201,10 +198,7 @@ pub(super) async fn check_capacity(
 ///
 /// # Errors
 /// `Full` if they do not fit; `Unavailable` if the listing failed.
-pub(super) async fn refuse_beyond_capacity(
-    bucket: &Arc<Bucket>,
-    bytes: u64,
-) -> Result<(), BackendError> {
+pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> Result<()> {
     let counter = &bucket.counter;
     let Some(capacity) = counter.capacity else { return Ok(()) };
     start(bucket);

@@ -10,7 +10,7 @@ use super::backend::ObjectBackend;
 use super::error::{already_exists, status_of};
 use super::packs::{PART, is_missing};
 use super::store::VersionTags;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
 
 fn key(name: &str) -> String {
@@ -27,7 +27,7 @@ impl JournalStore for ObjectBackend {
         }
     }
 
-    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         self.refuse_writes()?;
         let bucket = &self.bucket;
         let key = key(name);
@@ -44,7 +44,7 @@ impl JournalStore for ObjectBackend {
         bucket.store.small.write(&key, data).await.map(|_| true).map_err(fail)
     }
 
-    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let key = key(name);
         let mut data = Vec::new();
         for start in (0..len).step_by(PART as usize) {
@@ -63,7 +63,7 @@ impl JournalStore for ObjectBackend {
         Ok(Some(data.into()))
     }
 
-    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         let fail = |error| self.bucket.fail("list the journal of", error);
         let mut lister = self.bucket.store.small.lister(&key("")).await.map_err(fail)?;
         let mut found = Vec::new();
@@ -75,7 +75,7 @@ impl JournalStore for ObjectBackend {
         self.bucket.check_disk().await.map(|()| found)
     }
 
-    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
         self.bucket.check_disk().await?;
         match self.bucket.remove(names.iter().map(|name| key(name)).collect()).await {

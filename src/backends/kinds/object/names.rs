@@ -10,7 +10,7 @@ use super::bucket::Bucket;
 use super::error::{already_exists, status_of};
 use super::store::CONCURRENCY;
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::types::{Cid, cid, printable};
 
 const NAMES: &str = "names/";
@@ -46,7 +46,7 @@ impl Bucket {
     ///
     /// With conditional writes, a new name is created only if absent, and an existing one is
     /// replaced only if unchanged since it was read. If two writers race, one of them fails.
-    pub(crate) async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    pub(crate) async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         check::name(name)?;
         let key = format!("{NAMES}{name}");
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
@@ -70,12 +70,7 @@ impl Bucket {
         self.overwrite(&key, &text, WriteOptions::default()).await.map_err(fail)
     }
 
-    async fn replace_name(
-        &self,
-        name: &str,
-        key: &str,
-        cid: &Cid,
-    ) -> Result<Replaced, BackendError> {
+    async fn replace_name(&self, name: &str, key: &str, cid: &Cid) -> Result<Replaced> {
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
         let before = match self.store.small.stat(key).await {
             // The name was deleted concurrently.
@@ -97,7 +92,7 @@ impl Bucket {
     }
 
     /// Reads the value of a name. If `tag` is given and no longer matches, fails with `Other`.
-    async fn read_name(&self, name: &str, tag: Option<&str>) -> Result<Option<Cid>, BackendError> {
+    async fn read_name(&self, name: &str, tag: Option<&str>) -> Result<Option<Cid>> {
         let options = self.store.tags.read(tag.map(str::to_owned));
         let data = match self.store.small.read_options(&format!("{NAMES}{name}"), options).await {
             Ok(data) => data.to_vec(),
@@ -109,7 +104,7 @@ impl Bucket {
     }
 
     /// Returns the names that start with `prefix`, sorted.
-    pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
         let at = if folder.is_empty() { NAMES.to_owned() } else { format!("{NAMES}{folder}/") };
@@ -172,7 +167,7 @@ impl Bucket {
     }
 
     /// Deletes a name. Succeeds if the name does not exist.
-    pub(crate) async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    pub(crate) async fn delete_name(&self, name: &str) -> Result<()> {
         check::name(name)?;
         match self.store.small.delete(&format!("{NAMES}{name}")).await {
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => self.check().await,

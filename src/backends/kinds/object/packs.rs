@@ -13,7 +13,7 @@ use super::bucket::Bucket;
 use super::capacity::refuse_beyond_capacity;
 use super::error::{is_archived, is_broken, status_of};
 use super::store::{CONCURRENCY, VersionTags};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag, is_pack};
 
 const PACKS: &str = "packs/";
@@ -42,7 +42,7 @@ impl PackStore for Packs {
         self.0.store.about.location.clone()
     }
 
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let len = bytes.len() as u64;
         let store = &self.0.store;
         let operator = if len < store.min_class_bytes { &store.small } else { &store.blocks };
@@ -60,11 +60,7 @@ impl PackStore for Packs {
         }
     }
 
-    async fn read(
-        &self,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let range = match range {
             Some(range) => range,
             None => match self.length(name).await? {
@@ -84,7 +80,7 @@ impl PackStore for Packs {
         Ok(Some(if found.len() == 1 { found.remove(0) } else { found.concat().into() }))
     }
 
-    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, name: &str) -> Result<Option<u64>> {
         match self.0.store.blocks.stat(&format!("{PACKS}{name}")).await {
             Ok(found) => Ok(Some(found.content_length())),
             Err(error) if is_missing(&error) => self.0.check().await.map(|()| None),
@@ -93,7 +89,7 @@ impl PackStore for Packs {
         }
     }
 
-    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let fail = |error| self.0.fail("list the packs of", error);
         let start = Some(format!("{PACKS}{after}"));
         let mut listing = self.0.after(PACKS, start, limit).await.map_err(fail)?;
@@ -116,7 +112,7 @@ impl PackStore for Packs {
         Ok(page)
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+    async fn delete(&self, names: &[String]) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -128,7 +124,7 @@ impl PackStore for Packs {
         }
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
         if self.0.store.tags == VersionTags::None {
             return Ok(HeadState::of(self.head_or_next().await?, known));
         }
@@ -168,7 +164,7 @@ impl PackStore for Packs {
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         let bucket = &self.0;
         if bucket.store.tags == VersionTags::None && before.is_some() {
             return self.replace_head(before, head).await;
@@ -210,7 +206,7 @@ impl PackStore for Packs {
         self.0.counter.hold(bytes);
     }
 
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
         refuse_beyond_capacity(&self.0, more).await
     }
 }
@@ -218,7 +214,7 @@ impl PackStore for Packs {
 impl Packs {
     /// Reads the head, falling back to [`NEXT`]. On stores without atomic replacement, the head is
     /// briefly missing during an overwrite, and stays missing after a crash.
-    async fn head_or_next(&self) -> Result<Option<Bytes>, BackendError> {
+    async fn head_or_next(&self) -> Result<Option<Bytes>> {
         // Read the head a second time, in case a concurrent writer was replacing it.
         let keys: &[&str] = if self.0.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT, HEAD] };
         for key in keys {
@@ -233,7 +229,7 @@ impl Packs {
 
     /// Compares and replaces the head non-atomically. In a race the last writer wins, so this
     /// relies on fencing through names.
-    async fn replace_head(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+    async fn replace_head(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         let there = self.head_or_next().await?;
         if there.as_deref().map(Tag::of).as_ref() != before {
             return Ok(there == Some(head));
@@ -248,7 +244,7 @@ impl Packs {
     }
 
     /// Downloads one range of a pack, truncated to the pack's length.
-    async fn part(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+    async fn part(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
         match self.0.store.blocks.read_options(&format!("{PACKS}{name}"), options).await {
             Ok(data) => Ok(Some(data.to_bytes())),
@@ -261,7 +257,7 @@ impl Packs {
         }
     }
 
-    async fn is_head(&self, wanted: &Bytes) -> Result<bool, BackendError> {
+    async fn is_head(&self, wanted: &Bytes) -> Result<bool> {
         Ok(matches!(self.head(None).await?, HeadState::Is(found, _) if found == *wanted))
     }
 }

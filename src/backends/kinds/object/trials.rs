@@ -7,7 +7,7 @@ use super::bucket::Bucket;
 use super::packs::is_missing;
 use super::transport::checksums::with_damage;
 use crate::backends::backend::Trial;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::notice::Topic;
 
 fn scratch_key() -> String {
@@ -16,7 +16,7 @@ fn scratch_key() -> String {
 
 impl Bucket {
     /// See [`crate::backends::Backend::run_trial`].
-    pub(super) async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+    pub(super) async fn run_trial(&self, trial: Trial) -> Result<bool> {
         match trial {
             // Each of its writes costs a fee.
             _ if self.store.is_on_chain => Ok(false),
@@ -33,7 +33,7 @@ impl Bucket {
         BackendError::new(ErrorKind::Corrupt, format!("{} {what}", self.store.about.location))
     }
 
-    async fn scratch_length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+    async fn scratch_length(&self, key: &str) -> Result<Option<u64>> {
         match self.store.small.stat(key).await {
             Ok(found) => Ok(Some(found.content_length())),
             Err(error) if is_missing(&error) => Ok(None),
@@ -41,14 +41,14 @@ impl Bucket {
         }
     }
 
-    async fn remove_scratch(&self, keys: Vec<String>) -> Result<(), BackendError> {
+    async fn remove_scratch(&self, keys: Vec<String>) -> Result<()> {
         match self.remove(keys).await {
             Err(error) if is_missing(&error) => self.check().await,
             removed => removed.map_err(|error| self.fail("delete test objects from", error)),
         }
     }
 
-    async fn try_large_upload(&self, bytes: usize) -> Result<(), BackendError> {
+    async fn try_large_upload(&self, bytes: usize) -> Result<()> {
         let key = scratch_key();
         let written = self.store.small.write(&key, vec![0; bytes]).await;
         written.map_err(|error| self.fail_to_write("a pack of full size", error))?;
@@ -62,7 +62,7 @@ impl Bucket {
     }
 
     /// GC deletes the separate objects of packed blocks, most or all of which do not exist.
-    async fn try_batch_deletion(&self) -> Result<(), BackendError> {
+    async fn try_batch_deletion(&self) -> Result<()> {
         let key = scratch_key();
         let written = self.store.small.write(&key, "test\n").await;
         written.map_err(|error| self.fail_to_write("a test object", error))?;
@@ -74,7 +74,7 @@ impl Bucket {
         }
     }
 
-    async fn try_damaged_upload(&self) -> Result<(), BackendError> {
+    async fn try_damaged_upload(&self) -> Result<()> {
         let key = scratch_key();
         let data = Bytes::from_static(b"test\n");
         let written = with_damage(self.store.small.write(&key, data).into_future()).await;

@@ -23,7 +23,7 @@ pub use self::address::PORT;
 use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::send_queues::SendQueues;
@@ -57,7 +57,7 @@ struct NodeClient {
 impl NodeClient {
     /// Creates a client without contacting the node. Blocks while reading the token from a file or
     /// a program.
-    fn new(address: &Address) -> Result<Self, BackendError> {
+    fn new(address: &Address) -> Result<Self> {
         let at = address.shown();
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {why}"));
         let denied = |why: String| {
@@ -94,7 +94,7 @@ impl NodeClient {
         path: &str,
         (kind, body): (&'static str, Bytes),
         range: Option<String>,
-    ) -> Result<Response, BackendError> {
+    ) -> Result<Response> {
         let url = self.base.join(path).map_err(|error| {
             BackendError::new(ErrorKind::Invalid, format!("{}: {path}: {error}", self.at))
         })?;
@@ -160,7 +160,7 @@ impl NodeClient {
     }
 
     /// Reads the whole response body. Fails if it exceeds `most` bytes.
-    async fn read(&self, mut answer: Response, most: usize) -> Result<Bytes, BackendError> {
+    async fn read(&self, mut answer: Response, most: usize) -> Result<Bytes> {
         let mut data = BytesMut::new();
         let mut transfer = Transfer::begin();
         while let Some(piece) = answer.chunk().await.map_err(|error| self.cut(error))? {
@@ -175,7 +175,7 @@ impl NodeClient {
         Ok(data.freeze())
     }
 
-    fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, BackendError> {
+    fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T> {
         serde_json::from_slice(body).map_err(|error| {
             let message =
                 format!("{} sent a response that is not valid for a Cairn node ({error})", self.at);
@@ -183,7 +183,7 @@ impl NodeClient {
         })
     }
 
-    async fn about(&self) -> Result<About, BackendError> {
+    async fn about(&self) -> Result<About> {
         let answer = self.send(Method::GET, "v1/node", ("", Bytes::new()), None).await?;
         let about: About = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
         if about.format > FORMAT {
@@ -215,7 +215,7 @@ impl PeerBackend {
     /// # Errors
     /// `Unavailable` if the node does not respond, `Denied` without a valid token, `Unsupported` if
     /// the node uses a newer protocol version.
-    pub fn open(address: &Address, options: PlaceOptions) -> Result<Self, BackendError> {
+    pub fn open(address: &Address, options: PlaceOptions) -> Result<Self> {
         let way = NodeClient::new(address)?;
         let (known, address) = (way.clone(), address.clone());
         // Connections die with the runtime that created them, so the handshake uses its own client.
@@ -240,21 +240,16 @@ impl PeerBackend {
         Ok(Self { way: NodeClient { store: Some(about.store), ..way }, capabilities, options })
     }
 
-    async fn ask(
-        &self,
-        method: Method,
-        path: &str,
-        body: (&'static str, Bytes),
-    ) -> Result<Bytes, BackendError> {
+    async fn ask(&self, method: Method, path: &str, body: (&'static str, Bytes)) -> Result<Bytes> {
         let answer = self.way.send(method, path, body, None).await?;
         self.way.read(answer, ANSWER_MAX).await
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    fn refuse_writes(&self) -> Result<()> {
         self.options.refuse_writes(&self.way.at)
     }
 
-    async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<(), BackendError> {
+    async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
         let Some(capacity) = self.options.capacity else { return Ok(()) };
         let used = self.usage().await?.used_bytes.unwrap_or(0);
         if used.saturating_add(bytes) <= capacity {
@@ -268,7 +263,7 @@ impl PeerBackend {
     }
 
     /// Encodes `blocks` as a CAR archive, preserving their order.
-    fn car(&self, blocks: &[Block]) -> Result<Bytes, BackendError> {
+    fn car(&self, blocks: &[Block]) -> Result<Bytes> {
         let fail = |error: &dyn std::fmt::Display| {
             BackendError::new(ErrorKind::Other, format!("{}: invalid CAR: {error}", self.way.at))
         };
@@ -282,7 +277,7 @@ impl PeerBackend {
         Ok(car.into())
     }
 
-    async fn length(&self, cid: &Cid) -> Result<u64, BackendError> {
+    async fn length(&self, cid: &Cid) -> Result<u64> {
         match self.presence(&[*cid]).await?.first() {
             Some(Presence::Present(len)) => Ok(*len),
             _ => Err(self.missing(cid)),
@@ -319,11 +314,11 @@ impl Backend for PeerBackend {
         self.capabilities.clone()
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         self.refuse_writes()?;
         let bytes = blocks.iter().map(|block| block.data.len() as u64).sum();
@@ -353,7 +348,7 @@ impl Backend for PeerBackend {
         Ok(())
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         if let Some(range) = range.clone().filter(|range| range.start >= range.end) {
             let len = self.length(cid).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
@@ -374,7 +369,7 @@ impl Backend for PeerBackend {
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut found = Vec::with_capacity(cids.len());
         for part in cids.chunks(ASKED_MAX) {
             let said = self.ask(Method::POST, "v1/has", (TEXT, lines(part))).await?;
@@ -390,11 +385,11 @@ impl Backend for PeerBackend {
         Ok(found)
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         for part in cids.chunks(ASKED_MAX) {
             self.ask(Method::POST, "v1/delete", (TEXT, lines(part))).await?;
@@ -402,7 +397,7 @@ impl Backend for PeerBackend {
         Ok(())
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let mut path = format!("v1/blocks?limit={}", limit.clamp(1, ASKED_MAX));
         if let Some(from) = from {
             let encoded: String = url::form_urlencoded::byte_serialize(from.as_bytes()).collect();
@@ -421,14 +416,14 @@ impl Backend for PeerBackend {
         Ok(ListPage { blocks, next: page.next })
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         check::name(name)?;
         self.refuse_writes()?;
         let path = format!("v1/names/{name}");
         self.ask(Method::PUT, &path, (TEXT, lines([cid]))).await.map(drop)
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let encoded: String = url::form_urlencoded::byte_serialize(prefix.as_bytes()).collect();
         let path = format!("v1/names?prefix={encoded}");
         let said: Vec<(String, String)> =
@@ -444,13 +439,13 @@ impl Backend for PeerBackend {
         Ok(names)
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         check::name(name)?;
         self.refuse_writes()?;
         self.ask(Method::DELETE, &format!("v1/names/{name}"), NOTHING).await.map(drop)
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         let said = self.ask(Method::GET, "v1/usage", NOTHING).await?;
         let usage: Usage = self.way.parse(&said)?;
         let Some(capacity) = self.options.capacity else { return Ok(usage) };
@@ -462,13 +457,13 @@ impl Backend for PeerBackend {
         })
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         let path = if self.capabilities.read_only { "v1/usage" } else { "v1/probe" };
         let method = if self.capabilities.read_only { Method::GET } else { Method::POST };
         self.ask(method, path, NOTHING).await.map(drop)
     }
 
-    async fn compact(&self) -> Result<bool, BackendError> {
+    async fn compact(&self) -> Result<bool> {
         if !self.capabilities.delete {
             return Ok(false);
         }

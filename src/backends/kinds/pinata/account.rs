@@ -13,7 +13,7 @@ use super::error::is_refused;
 use super::settings::PinataSettings;
 use super::upload::{UnfinishedUploads, Upload};
 use crate::backends::backend::{Capabilities, Layout};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::car::archive;
@@ -45,7 +45,7 @@ pub(crate) struct PinataAccount {
     pub(super) unended: UnfinishedUploads,
 }
 
-async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
+async fn handshake(rpc: &Rpc) -> Result<()> {
     let response = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
     response.json::<serde_json::Value>().await.map(drop)
 }
@@ -61,7 +61,7 @@ pub(crate) fn open(
     settings: &PinataSettings,
     options: PlaceOptions,
     dir: Option<&Path>,
-) -> Result<BundleBackend<PinataAccount>, BackendError> {
+) -> Result<BundleBackend<PinataAccount>> {
     let address = settings.api();
     let api = Rpc::new(&address)?;
     let again = api.with_new_client(&address)?;
@@ -85,7 +85,7 @@ pub(crate) fn open(
 }
 
 impl PinataAccount {
-    fn entry_of(&self, file: &File) -> Result<Entry, BackendError> {
+    fn entry_of(&self, file: &File) -> Result<Entry> {
         file.entry().ok_or_else(|| {
             let message = format!("{}: {} is not a file of this backend", self.shown, file.id);
             BackendError::new(ErrorKind::Corrupt, message)
@@ -93,7 +93,7 @@ impl PinataAccount {
     }
 
     /// Waits until the gateway serves the bundle's label.
-    async fn served(&self, bundle: &Bundle) -> Result<(), BackendError> {
+    async fn served(&self, bundle: &Bundle) -> Result<()> {
         let (mut wait, until) = Self::serve_timeout();
         let denied_until = Instant::now() + GATEWAY_GRACE;
         loop {
@@ -118,16 +118,11 @@ impl NameStore for PinataAccount {
         &self.holders
     }
 
-    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
+    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
         Ok(self.named(prefix).await?.into_iter().map(|(_, pin)| pin).collect())
     }
 
-    async fn pin_name(
-        &self,
-        pin_name: &str,
-        holder: &Cid,
-        is_listed: bool,
-    ) -> Result<(), BackendError> {
+    async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
         if is_listed {
             return Ok(());
         }
@@ -142,7 +137,7 @@ impl NameStore for PinataAccount {
         Ok(())
     }
 
-    async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
+    async fn unpin(&self, holder: &Cid) -> Result<bool> {
         let mut any = false;
         for (file, pin) in self.named("").await? {
             if pin.holder == *holder {
@@ -183,19 +178,19 @@ impl Account for PinataAccount {
         }
     }
 
-    async fn page(&self, from: Option<&str>) -> Result<EntryPage, BackendError> {
+    async fn page(&self, from: Option<&str>) -> Result<EntryPage> {
         let (files, next) = self.files(FileKind::Blocks, &[], from).await?;
         // Skip files without a CID: Pinata is still processing them, and their uploader waits.
         let entries = files.iter().filter_map(File::entry).collect();
         Ok(EntryPage { entries, next })
     }
 
-    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>, BackendError> {
+    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>> {
         let file = self.file(&entry.handle).await?;
         Ok(file.as_ref().and_then(File::entry).filter(|now| now.root == entry.root))
     }
 
-    async fn store(&self, bundle: &Bundle) -> Result<Entry, BackendError> {
+    async fn store(&self, bundle: &Bundle) -> Result<Entry> {
         let upload = Upload {
             kind: FileKind::Blocks,
             name: self.holders.block_name(),
@@ -209,11 +204,11 @@ impl Account for PinataAccount {
         self.entry_of(&file)
     }
 
-    async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<(), BackendError> {
+    async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<()> {
         self.update(&entry.handle, &self.of_bundle(&entry.label, dead)).await
     }
 
-    async fn remove(&self, entry: &Entry) -> Result<(), BackendError> {
+    async fn remove(&self, entry: &Entry) -> Result<()> {
         self.remove_file(&entry.handle).await?;
         // The same archive may have been uploaded twice.
         for file in self.files_of(FileKind::Blocks, &entry.root).await? {
@@ -222,7 +217,7 @@ impl Account for PinataAccount {
         Ok(())
     }
 
-    async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>> {
         let path = format!("ipfs/{root}/{name}");
         // Request the raw block, so that the gateway does not treat HTML-like data as a web page.
         let (arguments, headers) = ([("format", "raw")], [(ACCEPT, RAW)]);
@@ -233,7 +228,7 @@ impl Account for PinataAccount {
         }
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         for rpc in [&self.api, &self.uploads, &self.gateway] {
             rpc.renew().await?;
         }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::account::PinataAccount;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::holder::NamePin;
 use crate::backends::layout::bundle::{Dead, Entry};
 use crate::types::Cid;
@@ -99,7 +99,7 @@ impl File {
 }
 
 /// Validates a file ID and returns the file's API path.
-fn path_of(id: &str) -> Result<String, BackendError> {
+fn path_of(id: &str) -> Result<String> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     if id.is_empty() || !id.bytes().all(plain) {
         let message = format!("`{}` is not a valid file id", id.escape_debug());
@@ -144,7 +144,7 @@ impl PinataAccount {
         kind: FileKind,
         more: &[(&str, &str)],
         from: Option<&str>,
-    ) -> Result<(Vec<File>, Option<String>), BackendError> {
+    ) -> Result<(Vec<File>, Option<String>)> {
         let (of_kind, of_folder) = (format!("keyvalues[{KIND}]"), format!("keyvalues[{FOLDER}]"));
         let folder = self.folder_value();
         let mut arguments = vec![
@@ -164,18 +164,14 @@ impl PinataAccount {
     }
 
     /// Returns this folder's files of `kind` whose CID is `root`.
-    pub(super) async fn files_of(
-        &self,
-        kind: FileKind,
-        root: &Cid,
-    ) -> Result<Vec<File>, BackendError> {
+    pub(super) async fn files_of(&self, kind: FileKind, root: &Cid) -> Result<Vec<File>> {
         let text = root.to_string();
         let (files, _) = self.files(kind, &[("cid", &text)], None).await?;
         Ok(files.into_iter().filter(|file| file.root() == Some(&text)).collect())
     }
 
     /// Fetches a file's current record, or `None` if it does not exist.
-    pub(super) async fn file(&self, id: &str) -> Result<Option<File>, BackendError> {
+    pub(super) async fn file(&self, id: &str) -> Result<Option<File>> {
         match self.api.request(Method::GET, &path_of(id)?, &[], None).await {
             Ok(response) => Ok(response.json::<Data<File>>().await?.data),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
@@ -185,7 +181,7 @@ impl PinataAccount {
 
     /// Updates a file's metadata. Sends every key, because Pinata does not document whether omitted
     /// keys are preserved.
-    pub(super) async fn update(&self, id: &str, keyvalues: &Value) -> Result<(), BackendError> {
+    pub(super) async fn update(&self, id: &str, keyvalues: &Value) -> Result<()> {
         let text = json!({ "keyvalues": keyvalues }).to_string();
         let body = Some(("application/json", Body::from(text)));
         let path = path_of(id)?;
@@ -200,7 +196,7 @@ impl PinataAccount {
     }
 
     /// Deletes a file. Succeeds if it does not exist.
-    pub(super) async fn remove_file(&self, id: &str) -> Result<(), BackendError> {
+    pub(super) async fn remove_file(&self, id: &str) -> Result<()> {
         match self.api.request(Method::DELETE, &path_of(id)?, &[], None).await {
             Ok(_) => Ok(()),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
@@ -209,7 +205,7 @@ impl PinataAccount {
     }
 
     /// Returns the names that start with `prefix`, each with its file.
-    pub(super) async fn named(&self, prefix: &str) -> Result<Vec<(File, NamePin)>, BackendError> {
+    pub(super) async fn named(&self, prefix: &str) -> Result<Vec<(File, NamePin)>> {
         let (mut from, mut all) = (None::<String>, Vec::new());
         let wanted = self.holders.pin_name(prefix);
         loop {

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::account::PinataAccount;
 use super::api::{Data, File, FileKind};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Backoff, Cid};
@@ -107,7 +107,7 @@ impl PinataAccount {
     /// Uploads an archive, resuming an earlier attempt if there is one, and waits until Pinata
     /// reports the expected root CID. The gateway may lag behind. The upload stays resumable until
     /// [`Self::ended`] is called.
-    pub(super) async fn upload(&self, upload: &Upload<'_>) -> Result<File, BackendError> {
+    pub(super) async fn upload(&self, upload: &Upload<'_>) -> Result<File> {
         let earlier = self.unended.lock().remove(&upload.root);
         let id = match earlier {
             Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => Some(id),
@@ -142,7 +142,7 @@ impl PinataAccount {
     }
 
     /// Uploads the archive in one multipart request and returns the file ID.
-    async fn whole(&self, upload: &Upload<'_>) -> Result<String, BackendError> {
+    async fn whole(&self, upload: &Upload<'_>) -> Result<String> {
         let keyvalues = upload.keyvalues.to_string();
         let fields = [
             ("network", "public"),
@@ -163,7 +163,7 @@ impl PinataAccount {
         &self,
         upload: &Upload<'_>,
         earlier: Option<String>,
-    ) -> Result<Option<String>, BackendError> {
+    ) -> Result<Option<String>> {
         let len = upload.len();
         let known = match earlier {
             Some(at) => self.offset_of(&at).await?.map(|offset| (at, offset)),
@@ -207,7 +207,7 @@ impl PinataAccount {
 
     /// Creates a TUS upload and returns its URL. The URL must have the same origin, because chunk
     /// requests carry the API key.
-    async fn begin(&self, upload: &Upload<'_>, len: u64) -> Result<String, BackendError> {
+    async fn begin(&self, upload: &Upload<'_>, len: u64) -> Result<String> {
         let len = len.to_string();
         let metadata = upload.metadata();
         let headers =
@@ -224,7 +224,7 @@ impl PinataAccount {
 
     /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
     /// upload.
-    async fn offset_of(&self, at: &str) -> Result<Option<u64>, BackendError> {
+    async fn offset_of(&self, at: &str) -> Result<Option<u64>> {
         let response = self.uploads.exchange(Method::HEAD, (at, &[]), &[RESUMABLE], None).await;
         match response {
             Ok(response) => Ok(response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
@@ -242,7 +242,7 @@ impl PinataAccount {
     }
 
     /// Uploads one chunk (TUS `PATCH`) and returns the new offset.
-    async fn piece(&self, at: &str, upload: &Upload<'_>, offset: u64) -> Result<u64, BackendError> {
+    async fn piece(&self, at: &str, upload: &Upload<'_>, offset: u64) -> Result<u64> {
         let from = offset.to_string();
         let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
         let body = Body::wrap(ChunkedBody::new(part(&upload.archive, offset, CHUNK_BYTES)));
@@ -268,7 +268,7 @@ impl PinataAccount {
     }
 
     /// Polls for the file of a resumable upload by its CID, since TUS reports no file ID.
-    async fn find(&self, upload: &Upload<'_>, until: Instant) -> Result<File, BackendError> {
+    async fn find(&self, upload: &Upload<'_>, until: Instant) -> Result<File> {
         let mut wait = POLL_INTERVALS;
         loop {
             let mut files = self.files_of(upload.kind, &upload.root).await?;
@@ -280,7 +280,7 @@ impl PinataAccount {
     }
 
     /// Polls until the file has a CID. Deletes the file and fails if the CID is not `root`.
-    async fn follow(&self, id: &str, root: &Cid, until: Instant) -> Result<File, BackendError> {
+    async fn follow(&self, id: &str, root: &Cid, until: Instant) -> Result<File> {
         let mut wait = POLL_INTERVALS;
         loop {
             let Some(file) = self.file(id).await? else {
@@ -306,12 +306,7 @@ impl PinataAccount {
 
     /// Sleeps for `wait` and doubles it, up to the maximum interval. Fails with `Timeout` if the
     /// sleep would end after `until`.
-    pub(super) async fn pause(
-        &self,
-        wait: &mut Backoff,
-        until: Instant,
-        root: &Cid,
-    ) -> Result<(), BackendError> {
+    pub(super) async fn pause(&self, wait: &mut Backoff, until: Instant, root: &Cid) -> Result<()> {
         if Instant::now() + wait.delay() > until {
             let message = format!(
                 "{} received the archive of {root} but has not imported it after \

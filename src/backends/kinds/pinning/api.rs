@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use super::backend::PinningBackend;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::listing::LENGTH;
 use crate::types::{Cid, Timestamp};
@@ -157,7 +157,7 @@ impl PinningBackend {
         holder: &Cid,
         name: &str,
         len: Option<u64>,
-    ) -> Result<Request, BackendError> {
+    ) -> Result<Request> {
         let origins = self.origins().await;
         let meta = len.map(|len| (LENGTH, len.to_string())).into_iter().collect();
         let wanted = NewPin { cid: holder.to_string(), name, origins: &origins, meta };
@@ -182,12 +182,12 @@ impl PinningBackend {
         failed: &Request,
         holder: &Cid,
         (name, len): (&str, Option<u64>),
-    ) -> Result<Request, BackendError> {
+    ) -> Result<Request> {
         self.end(failed).await?;
         self.request_pin(holder, name, len).await
     }
 
-    async fn listed(&self, arguments: &[(&str, &str)]) -> Result<Listed, BackendError> {
+    async fn listed(&self, arguments: &[(&str, &str)]) -> Result<Listed> {
         let response = self.rpc.request(Method::GET, "pins", arguments, None).await?;
         let text = response.whole(RESPONSE_MAX).await?;
         serde_json::from_slice(&text).map_err(|error| {
@@ -200,10 +200,7 @@ impl PinningBackend {
     }
 
     /// Returns the pin requests for each of `holders`, regardless of name or status.
-    pub(super) async fn seen(
-        &self,
-        holders: &[Cid],
-    ) -> Result<HashMap<Cid, Vec<Request>>, BackendError> {
+    pub(super) async fn seen(&self, holders: &[Cid]) -> Result<HashMap<Cid, Vec<Request>>> {
         let mut all: HashMap<Cid, Vec<Request>> = HashMap::new();
         for some in holders.chunks(CIDS_PER_REQUEST) {
             let cids = some.iter().map(Cid::to_string).collect::<Vec<_>>().join(",");
@@ -232,7 +229,7 @@ impl PinningBackend {
     }
 
     /// Deletes a pin request. Succeeds if it does not exist.
-    pub(super) async fn end(&self, request: &Request) -> Result<(), BackendError> {
+    pub(super) async fn end(&self, request: &Request) -> Result<()> {
         let path = path_of(&request.requestid);
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
             Ok(response) => response.whole(1 << 16).await.map(drop),
@@ -253,7 +250,7 @@ impl PinningBackend {
         from: i64,
         max: usize,
         mut counts: impl FnMut(i64, &Cid) -> bool,
-    ) -> Result<Vec<(i64, Cid, Request)>, BackendError> {
+    ) -> Result<Vec<(i64, Cid, Request)>> {
         let soon = SystemTime::now() + Duration::from_hours(24);
         let end = Timestamp::from_system(soon).as_nanos();
         let (mut low, mut width) = (from, end.saturating_sub(from).max(WINDOW_MIN));
@@ -287,7 +284,7 @@ impl PinningBackend {
         which: &Filter<'_>,
         low: i64,
         high: i64,
-    ) -> Result<(Vec<(i64, Cid, Request)>, bool), BackendError> {
+    ) -> Result<(Vec<(i64, Cid, Request)>, bool)> {
         let (after, before) = (date(low - MARGIN), date(high.saturating_add(MARGIN)));
         let limit = LIST_LIMIT.to_string();
         let arguments = [

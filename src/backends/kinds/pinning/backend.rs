@@ -16,7 +16,7 @@ use super::api::Filter;
 use super::settings::PinningSettings;
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
@@ -71,7 +71,7 @@ pub struct PinningBackend {
     put_locks: PutLocks,
 }
 
-async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
+async fn handshake(rpc: &Rpc) -> Result<()> {
     let response = rpc.request(Method::GET, "pins", &[("limit", "1")], None).await?;
     response.json::<serde_json::Value>().await.map(drop)
 }
@@ -88,7 +88,7 @@ impl PinningBackend {
         settings: &PinningSettings,
         options: PlaceOptions,
         create: bool,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let address = &settings.address;
         let rpc = Rpc::new(address)?;
         let again = rpc.with_new_client(address)?;
@@ -124,12 +124,12 @@ impl PinningBackend {
         self.rpc.at().to_owned()
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    fn refuse_writes(&self) -> Result<()> {
         self.options.refuse_writes(self.rpc.at())
     }
 
     /// Returns the staging node, opening it on the first write so that readers do not need one.
-    pub(super) async fn staging(&self) -> Result<&Arc<KuboBackend>, BackendError> {
+    pub(super) async fn staging(&self) -> Result<&Arc<KuboBackend>> {
         let open = || async {
             let kubo = self.kubo.clone();
             let open = move || KuboBackend::open(&kubo, PlaceOptions::default(), false, None);
@@ -148,7 +148,7 @@ impl NameStore for PinningBackend {
         &self.holders
     }
 
-    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
+    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
         let filter = self.holders.pin_name(prefix);
         // Include pending pins: their holder already encodes the name's target.
         let which = Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
@@ -161,12 +161,7 @@ impl NameStore for PinningBackend {
         Ok(names.filter_map(|(_, id, one)| self.holders.name_of(one.name(), &id)).collect())
     }
 
-    async fn pin_name(
-        &self,
-        pin_name: &str,
-        holder: &Cid,
-        is_listed: bool,
-    ) -> Result<(), BackendError> {
+    async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
         if pin_name.len() > NAME_MAX {
             let message =
                 format!("`{pin_name}` exceeds the maximum length of a pin name ({NAME_MAX})");
@@ -178,7 +173,7 @@ impl NameStore for PinningBackend {
         self.wait_until_pinned(&HashMap::from([(*holder, 0)]), pin_name).await
     }
 
-    async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
+    async fn unpin(&self, holder: &Cid) -> Result<bool> {
         self.remove_requests(std::slice::from_ref(holder)).await
     }
 }
@@ -203,58 +198,58 @@ impl Backend for PinningBackend {
         }
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         let _alone = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         check::slice(cid, range, self.bytes(cid).await?)
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.check_block(cids).await
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         self.delete_all(cids).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.page(from, limit).await
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
         names::point(self, name, cid).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         names::all(self, prefix).await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
         names::forget(self, name).await
     }
 
     /// The API does not report usage. `capacity=` is only used for alerts.
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         let capacity = self.options.capacity;
         Ok(Usage { used_bytes: None, capacity_bytes: capacity, available_bytes: None })
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         for rpc in [&self.rpc, &self.gateway, &self.peer] {
             rpc.renew().await?;
         }

@@ -17,7 +17,7 @@ use super::api::{Filter, ORIGINS, Request, State};
 use super::backend::{PinningBackend, Staging};
 use crate::backends::backend::{Backend, ListPage, Presence};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::admission::all;
 use crate::backends::ipfs::car::generations;
@@ -73,7 +73,7 @@ impl PinningBackend {
     ///
     /// The empty block's holder is raw and so has no links, because services cannot fetch an empty
     /// block (Bitswap in Kubo 0.41 waits for it forever).
-    fn holder(&self, id: &Cid) -> Result<Cid, BackendError> {
+    fn holder(&self, id: &Cid) -> Result<Cid> {
         let holder = self.holders.of(id, 0)?;
         Ok(if is_empty(id) { Cid::new_v1(cid::RAW, *holder.hash()) } else { holder })
     }
@@ -105,7 +105,7 @@ impl PinningBackend {
     }
 
     /// Uploads and pins `blocks`, children before their parents.
-    pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
             let mut seen = HashSet::new();
@@ -116,7 +116,7 @@ impl PinningBackend {
         Ok(())
     }
 
-    async fn put_generation(&self, blocks: &[&Block]) -> Result<(), BackendError> {
+    async fn put_generation(&self, blocks: &[&Block]) -> Result<()> {
         let holders: Vec<Cid> =
             blocks.iter().map(|block| self.holder(&block.cid)).collect::<Result<_, _>>()?;
         let seen = self.seen(&holders).await?;
@@ -167,7 +167,7 @@ impl PinningBackend {
         holder: &Cid,
         len: u64,
         known: Option<&Request>,
-    ) -> Result<Request, BackendError> {
+    ) -> Result<Request> {
         let name = self.holders.block_name();
         match known {
             Some(request) if request.state() == State::Failed => {
@@ -208,7 +208,7 @@ impl PinningBackend {
         &self,
         wanted: &HashMap<Cid, u64>,
         name: &str,
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         let mut left: Vec<Cid> = wanted.keys().copied().collect();
         left.sort_by_key(Cid::to_bytes);
         let mut again = HashSet::new();
@@ -255,7 +255,7 @@ impl PinningBackend {
     }
 
     /// Reads a block from the gateway.
-    pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
+    pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
         if is_empty(id) {
             let holder = self.holder(id)?;
             let is_there = is_pinned(self.seen(&[holder]).await?.get(&holder));
@@ -290,7 +290,7 @@ impl PinningBackend {
         BackendError::new(ErrorKind::NotFound, format!("{} has no block {id}", self.at()))
     }
 
-    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let holders: Vec<Cid> = cids.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         let mut distinct = HashSet::new();
         let pending: Vec<Cid> =
@@ -304,11 +304,7 @@ impl PinningBackend {
         all(CONCURRENCY, probes).await
     }
 
-    async fn presence_of(
-        &self,
-        id: &Cid,
-        known: Option<&Request>,
-    ) -> Result<Presence, BackendError> {
+    async fn presence_of(&self, id: &Cid, known: Option<&Request>) -> Result<Presence> {
         let Some(request) = known else { return Ok(Presence::Absent) };
         match (request.state(), request.length()) {
             (State::Pinned, Some(len)) => Ok(Presence::Present(len)),
@@ -324,7 +320,7 @@ impl PinningBackend {
     }
 
     /// Deletes the blocks' pin requests and releases any copies on the staging node.
-    pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         let mut distinct = HashSet::new();
         let new: Vec<Cid> = cids.iter().filter(|id| distinct.insert(**id)).copied().collect();
         let holders: Vec<Cid> = new.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
@@ -342,7 +338,7 @@ impl PinningBackend {
 
     /// Deletes all pin requests for `holders` and waits until they are gone. Returns whether any
     /// existed.
-    pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool, BackendError> {
+    pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool> {
         let since = Instant::now();
         let mut pause = POLL_INTERVALS;
         let mut was = false;
@@ -366,11 +362,7 @@ impl PinningBackend {
     }
 
     /// Lists one page of blocks. The cursor is the creation time and holder of the last entry.
-    pub(super) async fn page(
-        &self,
-        from: Option<&str>,
-        limit: usize,
-    ) -> Result<ListPage, BackendError> {
+    pub(super) async fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let limit = limit.clamp(1, PAGE_MAX);
         let last = from.map(cursor).transpose()?;
         let which = Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
@@ -403,7 +395,7 @@ impl PinningBackend {
 }
 
 /// Parses a cursor returned by [`PinningBackend::page`].
-fn cursor(text: &str) -> Result<(i64, Vec<u8>), BackendError> {
+fn cursor(text: &str) -> Result<(i64, Vec<u8>)> {
     let read = || {
         let (at, holder) = text.split_once('.')?;
         Some((at.parse().ok()?, holder.parse::<Cid>().ok()?.to_bytes()))

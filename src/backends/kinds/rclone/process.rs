@@ -16,7 +16,7 @@ use reqwest::{Client, Method, RequestBuilder};
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::{self, said};
 use crate::backends::kinds::kubo::is_too_old;
 use crate::runtime::Worker;
@@ -85,7 +85,7 @@ impl Launcher {
         BackendError::new(ErrorKind::Unavailable, message)
     }
 
-    async fn check_version(&self) -> Result<(), BackendError> {
+    async fn check_version(&self) -> Result<()> {
         let mut command = tokio::process::Command::from(self.command());
         let output = command.arg("version").kill_on_drop(true).output().await;
         let output = output.map_err(|error| self.cannot_run(&error))?;
@@ -200,12 +200,12 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub async fn new(launcher: Launcher) -> Result<Self, BackendError> {
+    pub async fn new(launcher: Launcher) -> Result<Self> {
         launcher.check_version().await?;
         Ok(Self { launcher, current: tokio::sync::Mutex::default() })
     }
 
-    pub async fn server(&self) -> Result<Arc<Server>, BackendError> {
+    pub async fn server(&self) -> Result<Arc<Server>> {
         let mut current = self.current.lock().await;
         if let Some(server) = &*current {
             if server.is_listening() {

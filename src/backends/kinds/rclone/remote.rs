@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::error::{DAILY_LIMIT_DELAY_MS, of_text};
 use super::process::{Launcher, Server, Supervisor};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::{lost_requests, send_queues};
 use crate::backends::kinds::object::Extension;
@@ -87,11 +87,7 @@ fn other(message: String) -> BackendError {
 }
 
 impl Remote {
-    pub async fn connect(
-        launcher: Launcher,
-        fs: String,
-        writable: bool,
-    ) -> Result<Self, BackendError> {
+    pub async fn connect(launcher: Launcher, fs: String, writable: bool) -> Result<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Info {
@@ -120,11 +116,7 @@ impl Remote {
     }
 
     /// Returns the body of a successful response, or `None` for a missing object or folder.
-    async fn send(
-        &self,
-        request: RequestBuilder,
-        is_upload: bool,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn send(&self, request: RequestBuilder, is_upload: bool) -> Result<Option<Bytes>> {
         #[derive(Deserialize)]
         struct Failed {
             error: String,
@@ -160,7 +152,7 @@ impl Remote {
         server: &Server,
         method: &str,
         arguments: Value,
-    ) -> Result<Option<T>, BackendError> {
+    ) -> Result<Option<T>> {
         let request = server.request(Method::POST, method).header(CONTENT_TYPE, "application/json");
         let is_upload = method == "operations/copyfile";
         let body = self.send(request.body(arguments.to_string()), is_upload).await?;
@@ -168,11 +160,7 @@ impl Remote {
         parsed.map_err(|error| other(format!("rclone's response to {method} is invalid: {error}")))
     }
 
-    async fn call<T: DeserializeOwned>(
-        &self,
-        method: &str,
-        arguments: Value,
-    ) -> Result<Option<T>, BackendError> {
+    async fn call<T: DeserializeOwned>(&self, method: &str, arguments: Value) -> Result<Option<T>> {
         self.call_on(&*self.rclone.server().await?, method, arguments).await
     }
 
@@ -181,16 +169,12 @@ impl Remote {
         &self,
         method: &str,
         arguments: Value,
-    ) -> Result<T, BackendError> {
+    ) -> Result<T> {
         let response = self.call(method, arguments).await?;
         response.ok_or_else(|| other(format!("rclone: {method} found no file or folder; retrying")))
     }
 
-    async fn entries(
-        &self,
-        folder: &str,
-        recurse: bool,
-    ) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
         #[derive(Deserialize)]
         struct Listing {
             list: Vec<Item>,
@@ -213,11 +197,7 @@ impl Remote {
 
     /// Lists a folder. Drive allows several files or folders of one name, and a retried request can
     /// create them. They are merged, because reads would reach an arbitrary one.
-    async fn distinct_entries(
-        &self,
-        folder: &str,
-        recurse: bool,
-    ) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn distinct_entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
         let distinct = |mut entries: Vec<(String, u64)>| {
             let (count, mut seen) = (entries.len(), HashSet::new());
             entries.retain(|(key, _)| seen.insert(key.clone()));
@@ -232,7 +212,7 @@ impl Remote {
     }
 
     /// Merges folders of one name, and keeps the newest file of each name.
-    async fn deduplicate(&self) -> Result<(), BackendError> {
+    async fn deduplicate(&self) -> Result<()> {
         restart_deadline(tokio::time::Instant::now() + DEDUPE_DEADLINE);
         let _alone = self.deduplicating.lock().await;
         tracing::info!(folder = self.fs, "merging files and folders with duplicate names");
@@ -256,7 +236,7 @@ impl Remote {
 
     /// Once per session, merges duplicate names and removes abandoned uploads.
     /// The marker is exempt: until it has been read, the folder may be any folder of the user.
-    async fn clean_before(&self, key: &str) -> Result<(), BackendError> {
+    async fn clean_before(&self, key: &str) -> Result<()> {
         if !self.writable || key == MARKER {
             return Ok(());
         }
@@ -280,7 +260,7 @@ impl Remote {
         self.features.can_move && !self.features.partial_uploads && !self.is_hosted()
     }
 
-    async fn upload(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+    async fn upload(&self, key: &str, data: Bytes) -> Result<()> {
         let server = self.rclone.server().await?;
         let staging = Arc::clone(&server);
         let stage = move || {
@@ -307,7 +287,7 @@ impl Remote {
 
 #[async_trait]
 impl Objects for Remote {
-    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, key: &str) -> Result<Option<u64>> {
         #[derive(Deserialize)]
         struct Stat {
             item: Option<Item>,
@@ -319,11 +299,7 @@ impl Objects for Remote {
         Ok(stat.and_then(|stat| stat.item).map(|item| item.into_entry().1))
     }
 
-    async fn read(
-        &self,
-        key: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         self.clean_before(key).await?;
         let server = self.rclone.server().await?;
         let mut request =
@@ -340,7 +316,7 @@ impl Objects for Remote {
         }
     }
 
-    async fn write(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+    async fn write(&self, key: &str, data: Bytes) -> Result<()> {
         let delay = Duration::from_millis(DAILY_LIMIT_DELAY_MS);
         let limit = self.upload_limit.lock().clone();
         if let Some((_, message)) = limit.filter(|(since, _)| since.elapsed() < delay) {
@@ -361,7 +337,7 @@ impl Objects for Remote {
         self.call_existing::<IgnoredAny>("operations/movefile", arguments).await.map(drop)
     }
 
-    async fn delete(&self, key: &str) -> Result<(), BackendError> {
+    async fn delete(&self, key: &str) -> Result<()> {
         let copies = if self.features.duplicate_files { DUPLICATES_MAX } else { 1 };
         for _ in 0..copies {
             let arguments = json!({ "fs": self.fs, "remote": key });
@@ -376,11 +352,7 @@ impl Objects for Remote {
         Ok(())
     }
 
-    async fn list(
-        &self,
-        folder: &str,
-        recursive: bool,
-    ) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, folder: &str, recursive: bool) -> Result<Vec<(String, u64)>> {
         // The top level is listed only to see whether it is empty. It may be any folder of the user.
         if folder.is_empty() {
             return self.entries("", false).await;
@@ -412,7 +384,7 @@ impl Extension for Remote {
         Ok((total.zip(free).map(|(total, free)| total.saturating_sub(free)), free))
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         let server = self.rclone.server().await?;
         if server.request(Method::POST, "rc/noop").timeout(PING_DEADLINE).send().await.is_ok() {
             return Ok(());

@@ -16,7 +16,7 @@ use opendal::options::{ListOptions, ReadOptions};
 use opendal::{Metadata, Operator};
 use tokio::sync::Mutex;
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::kinds::object::error::explain;
 use crate::backends::marker::MARKER;
@@ -109,7 +109,7 @@ impl PastVersions {
     }
 
     /// Returns whether the backend's marker exists only behind a delete marker.
-    pub async fn is_marker_deleted(&self) -> Result<bool, BackendError> {
+    pub async fn is_marker_deleted(&self) -> Result<bool> {
         match self.operator.read(MARKER).await {
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
                 Ok(self.version(MARKER).await?.is_some())
@@ -121,7 +121,7 @@ impl PastVersions {
     }
 
     /// Returns the top-level folder that holds `key`, and lists it on first use.
-    async fn folder_of(&self, key: &str) -> Result<Arc<Folder>, BackendError> {
+    async fn folder_of(&self, key: &str) -> Result<Arc<Folder>> {
         let top = key.find('/').map_or(key, |end| &key[..=end]);
         let mut folders = self.folders.lock().await;
         if let Some(folder) = folders.get(top) {
@@ -132,7 +132,7 @@ impl PastVersions {
         Ok(folder)
     }
 
-    async fn list_versions(&self, prefix: &str) -> Result<Folder, BackendError> {
+    async fn list_versions(&self, prefix: &str) -> Result<Folder> {
         let fail = |error| explain(&self.location, "list the versions in", error);
         let options = ListOptions {
             recursive: true,
@@ -166,7 +166,7 @@ impl PastVersions {
         Ok(folder)
     }
 
-    async fn version(&self, key: &str) -> Result<Option<Version>, BackendError> {
+    async fn version(&self, key: &str) -> Result<Option<Version>> {
         Ok(self.folder_of(key).await?.keys.get(key).and_then(|history| history.newest.clone()))
     }
 }
@@ -177,15 +177,11 @@ fn read_only() -> BackendError {
 
 #[async_trait]
 impl Objects for PastVersions {
-    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, key: &str) -> Result<Option<u64>> {
         Ok(self.version(key).await?.map(|version| version.len))
     }
 
-    async fn read(
-        &self,
-        key: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let Some(Version { id, len, .. }) = self.version(key).await? else { return Ok(None) };
         let range = range.map_or(0..len, |range| range.start..range.end.min(len));
         if range.is_empty() {
@@ -201,15 +197,15 @@ impl Objects for PastVersions {
         }
     }
 
-    async fn write(&self, _: &str, _: Bytes) -> Result<(), BackendError> {
+    async fn write(&self, _: &str, _: Bytes) -> Result<()> {
         Err(read_only())
     }
 
-    async fn delete(&self, _: &str) -> Result<(), BackendError> {
+    async fn delete(&self, _: &str) -> Result<()> {
         Err(read_only())
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
         let top = self.folder_of(folder).await?;
         let keys = top.keys.iter().filter(|(key, _)| key.starts_with(folder));
         Ok(keys.filter_map(|(key, one)| Some((key.clone(), one.newest.as_ref()?.len))).collect())

@@ -10,7 +10,7 @@ use opendal::OperationContext;
 use super::connection::Connection;
 use super::error::Failure;
 use super::root::RemoteDir;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::kinds::object::adapter::{Objects, failed};
 use crate::backends::kinds::object::{BLOCKS, Extension, PROBE};
 use crate::types::Block;
@@ -30,15 +30,11 @@ async fn length(link: &Arc<Connection>, path: &str) -> Result<Option<u64>, Failu
 
 #[async_trait]
 impl Objects for RemoteDir {
-    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+    async fn length(&self, key: &str) -> Result<Option<u64>> {
         Ok(self.links.on(|link| async move { length(&link, &self.path(key)).await }).await?)
     }
 
-    async fn read(
-        &self,
-        key: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let limit = match split(key).0 {
             _ if self.is_plain_folder => u64::MAX,
             "packs" | "journal" => MAX_FILE_BYTES,
@@ -51,7 +47,7 @@ impl Objects for RemoteDir {
         Ok(self.links.on(read).await?.map(|(data, _)| data))
     }
 
-    async fn write(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+    async fn write(&self, key: &str, data: Bytes) -> Result<()> {
         let (folder, name) = split(key);
         let len = data.len() as u64;
         let data = &data;
@@ -79,7 +75,7 @@ impl Objects for RemoteDir {
         }
     }
 
-    async fn delete(&self, key: &str) -> Result<(), BackendError> {
+    async fn delete(&self, key: &str) -> Result<()> {
         let remove = |link: Arc<Connection>| async move {
             link.remove(&self.path(key)).await?;
             // Sync even if the file was already gone: its removal may not be durable yet.
@@ -91,7 +87,7 @@ impl Objects for RemoteDir {
         Ok(self.links.on(remove).await?)
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
         let path = &self.path(folder.trim_end_matches('/'));
         let found = self.links.on(|link| async move { link.entries(path).await }).await?;
         let entries = found.into_iter().flatten().filter_map(|(name, about)| {

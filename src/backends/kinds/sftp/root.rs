@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::connection::{Connection, ConnectionPool, Temporary};
 use super::error::{Failure, explain};
 use super::settings::SftpSettings;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker, no_marker};
 use crate::types::{Timestamp, printable};
 
@@ -46,7 +46,7 @@ struct Shard {
 }
 
 /// Checks that the server can store files safely. With `durable`, it need not flush them.
-fn check_extensions(link: &Connection, at: &str, durable: bool) -> Result<(), BackendError> {
+fn check_extensions(link: &Connection, at: &str, durable: bool) -> Result<()> {
     let message = if !link.can.posix_rename {
         format!(
             "{at}: the server lacks atomic rename (posix-rename@openssh.com). Use OpenSSH's \
@@ -70,7 +70,7 @@ pub(super) async fn open_or_create(
     settings: &SftpSettings,
     create: bool,
     writable: bool,
-) -> Result<Uuid, BackendError> {
+) -> Result<Uuid> {
     let at = &settings.shown();
     let root = settings.folder();
     let fail = |action: &'static str| move |failure| explain(at, action, failure);
@@ -97,11 +97,7 @@ pub(super) async fn open_or_create(
 }
 
 /// Returns the ID in the marker, or `None` if there is no marker.
-async fn marker(
-    link: &Arc<Connection>,
-    at: &str,
-    root: &str,
-) -> Result<Option<Uuid>, BackendError> {
+async fn marker(link: &Arc<Connection>, at: &str, root: &str) -> Result<Option<Uuid>> {
     match link.read(&format!("{root}/{MARKER}"), None, MARKER_MAX as u64).await {
         Ok(Some((bytes, _))) => Marker::decode(&bytes, at).map(|marker| Some(marker.id)),
         Ok(None) => Ok(None),
@@ -131,7 +127,7 @@ async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
 
 /// Initializes a backend in an empty directory, or completes an interrupted initialization. The
 /// marker is written last.
-async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid, BackendError> {
+async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid> {
     let fail = |failure| explain(at, "create a backend in", failure);
     make_path(link, root).await.map_err(fail)?;
     let there = link.entries(root).await.map_err(fail)?.unwrap_or_default();

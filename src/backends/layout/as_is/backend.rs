@@ -16,7 +16,7 @@ use super::files::Files;
 use super::scan::{SCAN_COMPLETE, Scan, is_by_hash, length_of, part_of, path_of};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{BlockLocation, Index};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid, cid};
@@ -81,11 +81,7 @@ impl AsIsBackend {
     ///
     /// # Errors
     /// `Other` if the index cannot be created.
-    pub fn new(
-        files: Arc<dyn Files>,
-        options: PlaceOptions,
-        dir: Option<&Path>,
-    ) -> Result<Self, BackendError> {
+    pub fn new(files: Arc<dyn Files>, options: PlaceOptions, dir: Option<&Path>) -> Result<Self> {
         let hash = cid::sha256(format!("cairn found {}", files.location()).as_bytes());
         let mut source = [0; 16];
         source.copy_from_slice(&hash[..16]);
@@ -95,14 +91,14 @@ impl AsIsBackend {
         Ok(Self { source: Arc::new(source), options })
     }
 
-    fn refuse<T>(&self) -> Result<T, BackendError> {
+    fn refuse<T>(&self) -> Result<T> {
         let message =
             format!("{} is read-only: its URL has `as_is=1`", self.source.files.location());
         Err(BackendError::new(ErrorKind::ReadOnly, message))
     }
 
     /// Returns the indexed locations of a block. The caller must check that the file still exists.
-    fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>, BackendError> {
+    fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>> {
         let index = &self.source.index;
         let mut found = index.find_all(id).map_err(|error| local(&error))?;
         // A file named by multihash matches every CID with that hash.
@@ -128,7 +124,7 @@ impl AsIsBackend {
 
     /// Returns the presence of a block that was not found: `Unknown` until a scan has completed,
     /// then `Absent`.
-    async fn absent(&self) -> Result<Presence, BackendError> {
+    async fn absent(&self) -> Result<Presence> {
         if !self.is_scanned() {
             if let Some(error) = self.source.failure() {
                 return Err(error);
@@ -139,7 +135,7 @@ impl AsIsBackend {
         self.source.files.check().await.map(|()| Presence::Absent)
     }
 
-    async fn presence_of(&self, id: &Cid) -> Result<Presence, BackendError> {
+    async fn presence_of(&self, id: &Cid) -> Result<Presence> {
         let files = &self.source.files;
         for spot in self.candidates(id)? {
             let (found, wanted, len) = match &spot {
@@ -160,7 +156,7 @@ impl AsIsBackend {
     }
 
     /// Waits up to [`SCAN_WAIT`] for the scan. Returns `false` if it is still running.
-    async fn ended(&self) -> Result<bool, BackendError> {
+    async fn ended(&self) -> Result<bool> {
         let mut phase = self.source.phase.subscribe();
         let ended = phase.wait_for(|phase| *phase == Phase::Idle);
         if tokio::time::timeout(SCAN_WAIT, ended).await.is_err() {
@@ -194,11 +190,11 @@ impl Backend for AsIsBackend {
         }
     }
 
-    async fn put(&self, _block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, _block: &Block) -> Result<()> {
         self.refuse()
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let files = &self.source.files;
         // The first read starts the scan. Failing at once would mark the backend as down.
         if !self.is_scanned() && self.candidates(cid)?.is_empty() {
@@ -226,18 +222,18 @@ impl Backend for AsIsBackend {
         Err(BackendError::new(ErrorKind::NotFound, message))
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let requests: Vec<_> = cids.iter().map(|id| self.presence_of(id)).collect();
         iter(requests).buffered(CONCURRENCY).try_collect().await
     }
 
-    async fn delete(&self, _cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, _cid: &Cid) -> Result<()> {
         self.refuse()
     }
 
     /// Lists blocks in digest order. A new listing triggers a scan and returns empty pages until it
     /// finishes.
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         if from.is_none() {
             Scan::refresh(&self.source);
         }
@@ -255,23 +251,23 @@ impl Backend for AsIsBackend {
         Ok(ListPage { blocks, next })
     }
 
-    async fn put_name(&self, _name: &str, _cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, _name: &str, _cid: &Cid) -> Result<()> {
         self.refuse()
     }
 
-    async fn names(&self, _prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, _prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.source.files.check().await.map(|()| Vec::new())
     }
 
-    async fn delete_name(&self, _name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, _name: &str) -> Result<()> {
         self.refuse()
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.source.files.check().await.map(|()| Usage::default())
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.source.files.check().await
     }
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::files::Files;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 
@@ -17,8 +17,7 @@ const READ_MAX: u64 = 2 << 20;
 const HEADER_MAX: u64 = 33 << 20;
 
 /// Callback that receives a section's CID, data offset and data length.
-pub(super) type EachSection<'e> =
-    &'e mut (dyn FnMut(Cid, u64, u32) -> Result<(), BackendError> + Send);
+pub(super) type EachSection<'e> = &'e mut (dyn FnMut(Cid, u64, u32) -> Result<()> + Send);
 
 /// A read buffer with adaptive readahead.
 struct Window<'f> {
@@ -33,7 +32,7 @@ struct Window<'f> {
 impl Window<'_> {
     /// Returns the bytes from offset `at`, covering at least one section header unless the file
     /// ends first. The result is empty if the file has shrunk.
-    async fn at(&mut self, at: u64) -> Result<Bytes, BackendError> {
+    async fn at(&mut self, at: u64) -> Result<Bytes> {
         let end = self.start + self.bytes.len() as u64;
         let wanted = (at + HEAD).min(self.len);
         if at < self.start || wanted > end {
@@ -51,10 +50,7 @@ impl Window<'_> {
 
 /// Returns the offsets of the first section and the end of the data. The inner error describes
 /// damage to the archive.
-async fn bounds(
-    files: &dyn Files,
-    (path, len): (&str, u64),
-) -> Result<Result<(u64, u64), String>, BackendError> {
+async fn bounds(files: &dyn Files, (path, len): (&str, u64)) -> Result<Result<(u64, u64), String>> {
     let (mut head, mut wanted) = (Vec::new(), READ_MIN);
     loop {
         while (head.len() as u64) < wanted.min(len) {
@@ -89,7 +85,7 @@ pub(super) async fn sections(
     files: &dyn Files,
     (path, len): (&str, u64),
     each: EachSection<'_>,
-) -> Result<Option<String>, BackendError> {
+) -> Result<Option<String>> {
     let (mut at, end) = match bounds(files, (path, len)).await? {
         Ok(bounds) => bounds,
         Err(damage) => return Ok(Some(damage)),

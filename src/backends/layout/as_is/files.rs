@@ -5,11 +5,10 @@ use std::ops::Range;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 
 /// Callback that receives a file's relative path and its length in bytes.
-pub(crate) type FileVisitor<'e> =
-    &'e mut (dyn FnMut(String, u64) -> Result<(), BackendError> + Send);
+pub(crate) type FileVisitor<'e> = &'e mut (dyn FnMut(String, u64) -> Result<()> + Send);
 
 /// A read-only collection of files.
 #[async_trait]
@@ -25,15 +24,15 @@ pub(crate) trait Files: Send + Sync + 'static {
     fn domain(&self) -> String;
 
     /// Visits every file recursively, in any order.
-    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError>;
+    async fn list(&self, each: FileVisitor<'_>) -> Result<()>;
 
     /// Returns a file's length, or `None` if it does not exist.
-    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError>;
+    async fn length(&self, path: &str) -> Result<Option<u64>>;
 
     /// Reads a range of at most 2 MiB. Returns `None` if the file is missing or too short.
-    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError>;
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>>;
 
     /// Fails if the storage is empty. It may be an unplugged disk, so it is no evidence that a
     /// block is absent.
-    async fn check(&self) -> Result<(), BackendError>;
+    async fn check(&self) -> Result<()>;
 }

@@ -20,7 +20,7 @@ use ::cid::multihash::Multihash;
 
 use super::backend::{Location, Phase, local};
 use super::car;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::blocks::{BY_CID, block_paths};
 use crate::backends::layout::pack::{Index, is_pack, label};
 use crate::types::{Block, Cid, cid};
@@ -94,7 +94,7 @@ struct Groups<'p> {
 }
 
 impl Groups<'_> {
-    fn add(&mut self, form: usize, id: Cid, len: u32) -> Result<(), BackendError> {
+    fn add(&mut self, form: usize, id: Cid, len: u32) -> Result<()> {
         if self.forms.len() <= form {
             self.forms.resize_with(form + 1, Vec::new);
         }
@@ -102,7 +102,7 @@ impl Groups<'_> {
         if self.forms[form].len() == ROWS { self.end(form) } else { Ok(()) }
     }
 
-    fn end(&mut self, form: usize) -> Result<(), BackendError> {
+    fn end(&mut self, form: usize) -> Result<()> {
         let rows = std::mem::take(&mut self.forms[form]);
         self.number += 1;
         let name = format!("={form}/{}/{}", self.when, self.number);
@@ -111,7 +111,7 @@ impl Groups<'_> {
 }
 
 impl Location {
-    fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<(), BackendError> {
+    fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<()> {
         let label = label::Label { backend: uuid::Uuid::nil(), created: 0, rows, end: 0 };
         self.index.add(name, bytes, &label).map_err(|error| local(&error))
     }
@@ -179,7 +179,7 @@ impl Scan {
     }
 }
 
-async fn scan(source: &Location) -> Result<(), BackendError> {
+async fn scan(source: &Location) -> Result<()> {
     *source.failed.lock() = None;
     let when = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
     let mut groups = Groups { source, when, number: 0, forms: Vec::new() };
@@ -242,7 +242,7 @@ fn forget_old(source: &Location, archives: &[(String, u64)], when: u128) {
 }
 
 /// Indexes the sections of one archive.
-async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<(), BackendError> {
+async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
     let (mut base, mut rows) = (0, Vec::new());
     let mut each = |id: Cid, offset: u64, len: u32| {
         if !Index::takes(&id) {

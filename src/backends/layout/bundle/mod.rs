@@ -33,7 +33,7 @@ use super::pack::{
 };
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::admission::PutLocks;
 use crate::backends::ipfs::listing::NameStore;
 use crate::backends::ipfs::names;
@@ -75,19 +75,19 @@ pub(crate) trait Account: NameStore {
     fn folder(&self) -> &str;
     fn options(&self) -> &PlaceOptions;
     fn capabilities(&self) -> Capabilities;
-    async fn page(&self, from: Option<&str>) -> Result<EntryPage, BackendError>;
+    async fn page(&self, from: Option<&str>) -> Result<EntryPage>;
     /// Fetches the current state of a bundle, or `None` if it no longer exists.
-    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>, BackendError>;
+    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>>;
     /// Uploads a bundle and waits until it is served. Returns the existing entry if it was already
     /// stored.
-    async fn store(&self, bundle: &Bundle) -> Result<Entry, BackendError>;
+    async fn store(&self, bundle: &Bundle) -> Result<Entry>;
     /// Records the bundle's dead set.
-    async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<(), BackendError>;
+    async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<()>;
     /// Removes a bundle. Succeeds if it does not exist.
-    async fn remove(&self, entry: &Entry) -> Result<(), BackendError>;
+    async fn remove(&self, entry: &Entry) -> Result<()>;
     /// Downloads one file of a bundle. Returns `None` if it is not served.
-    async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>, BackendError>;
-    async fn probe(&self) -> Result<(), BackendError>;
+    async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>>;
+    async fn probe(&self) -> Result<()>;
 }
 
 /// A backend that stores blocks as bundles on an [`Account`].
@@ -118,7 +118,7 @@ impl<A: Account> BundleBackend<A> {
     ///
     /// # Errors
     /// `Other` if the index cannot be created.
-    pub fn new(account: A, dir: Option<&Path>) -> Result<Self, BackendError> {
+    pub fn new(account: A, dir: Option<&Path>) -> Result<Self> {
         let backend_id = folder_id(account.folder());
         let index = Index::open(dir, backend_id).map_err(|error| local(&error))?;
         Ok(Self {
@@ -143,11 +143,11 @@ impl<A: Account> BundleBackend<A> {
         BackendError::new(ErrorKind::NotFound, message)
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    fn refuse_writes(&self) -> Result<()> {
         self.account.options().refuse_writes(self.account.at())
     }
 
-    async fn ready(&self) -> Result<(), BackendError> {
+    async fn ready(&self) -> Result<()> {
         self.opened.get_or_try_init(|| self.refresh(true)).await.map(drop)
     }
 
@@ -158,7 +158,7 @@ impl<A: Account> BundleBackend<A> {
 
     /// Updates the index from the account's listing: every bundle if `all`, otherwise only new
     /// ones.
-    async fn refresh(&self, all: bool) -> Result<(), BackendError> {
+    async fn refresh(&self, all: bool) -> Result<()> {
         let _alone = self.refreshing.lock().await;
         let (mut from, mut seen) = (None::<String>, BTreeSet::new());
         loop {
@@ -212,7 +212,7 @@ impl<A: Account> BundleBackend<A> {
         self.entries.lock().remove(key);
     }
 
-    fn add(&self, entry: &Entry, rows: &[(Cid, u64)]) -> Result<(), BackendError> {
+    fn add(&self, entry: &Entry, rows: &[(Cid, u64)]) -> Result<()> {
         let row = |(id, len): &(Cid, u64)| Row { cid: *id, offset: 0, len: *len as u32 };
         let bytes = rows.iter().map(|(_, len)| len).sum();
         let rows = rows.iter().map(row).collect();
@@ -224,7 +224,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Downloads a bundle's label and returns its `(CID, length)` rows in order.
-    async fn rows(&self, entry: &Entry) -> Result<Option<Vec<(Cid, u64)>>, BackendError> {
+    async fn rows(&self, entry: &Entry) -> Result<Option<Vec<(Cid, u64)>>> {
         let Some(bytes) = self.account.read(&entry.root, LABEL).await? else { return Ok(None) };
         let root = entry.root;
         if cid::verify(&entry.label, &bytes) != cid::Verdict::Match {
@@ -238,7 +238,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(Some(rows.into_iter().map(|(id, len, _)| (id, len.into())).collect()))
     }
 
-    async fn load_bundle(&self, entry: &Entry) -> Result<(), BackendError> {
+    async fn load_bundle(&self, entry: &Entry) -> Result<()> {
         if self.index.is_known(&entry.root.to_string()) {
             self.learn(entry);
             return Ok(());
@@ -262,7 +262,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Refreshes the state of these bundles. Returns whether all of them still exist.
-    async fn there(&self, keys: BTreeSet<String>) -> Result<bool, BackendError> {
+    async fn there(&self, keys: BTreeSet<String>) -> Result<bool> {
         let probes = keys.into_iter().map(|key| async move {
             let now = match self.entry(&key) {
                 Some(entry) => self.account.fetch_entry(&entry).await?,
@@ -279,7 +279,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Returns the length of each live block, after confirming that its bundle exists.
-    async fn find(&self, cids: &[Cid]) -> Result<Vec<Option<u64>>, BackendError> {
+    async fn find(&self, cids: &[Cid]) -> Result<Vec<Option<u64>>> {
         for _ in 0..ATTEMPTS_MAX {
             let mut keys = BTreeSet::new();
             for id in cids {
@@ -293,13 +293,13 @@ impl<A: Account> BundleBackend<A> {
         Err(self.contended())
     }
 
-    fn at(&self, id: &Cid) -> Result<Option<(String, u64)>, BackendError> {
+    fn at(&self, id: &Cid) -> Result<Option<(String, u64)>> {
         let at = self.index.find(id).map_err(|error| local(&error))?;
         Ok(at.map(|at| (at.pack, at.len.into())))
     }
 
     /// Uploads blocks that have no live copy as one bundle.
-    async fn commit(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn commit(&self, blocks: &[Block]) -> Result<()> {
         let rows: Vec<(Cid, u64)> =
             blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
         for number in 0..ATTEMPTS_MAX {
@@ -315,7 +315,7 @@ impl<A: Account> BundleBackend<A> {
         Err(self.contended())
     }
 
-    async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         let there = self.find(&cids).await?;
         let mut seen = HashSet::new();
@@ -337,7 +337,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(())
     }
 
-    async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
+    async fn bytes(&self, id: &Cid) -> Result<Bytes> {
         let mut queried_all = false;
         for _ in 0..ATTEMPTS_MAX {
             let Some((key, len)) = self.at(id)? else {
@@ -376,7 +376,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Marks blocks as dead, and removes bundles that have no live blocks left.
-    async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn mark_dead(&self, cids: &[Cid]) -> Result<()> {
         let mut more: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for id in cids {
             for at in self.index.find_all(id).map_err(|error| local(&error))? {
@@ -407,7 +407,7 @@ impl<A: Account> BundleBackend<A> {
 
     /// Rewrites the live blocks of one bundle that is at least half dead. Returns whether more such
     /// bundles remain.
-    async fn compact_one(&self) -> Result<bool, BackendError> {
+    async fn compact_one(&self) -> Result<bool> {
         let is_due = |(key, entry): &(&String, &Entry)| {
             !entry.dead.is_empty() && entry.dead.0.len() * 2 >= self.index.rows(key)
         };
@@ -464,11 +464,11 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.account.capabilities()
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         blocks.iter().try_for_each(check::block)?;
         if let Some(odd) = blocks.iter().find(|block| !Index::takes(&block.cid)) {
@@ -481,12 +481,12 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.put_all(blocks).await
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         self.ready().await?;
         check::slice(cid, range, self.bytes(cid).await?)
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.ready().await?;
         let mut found = self.find(cids).await?;
         if found.iter().any(Option::is_none) {
@@ -497,11 +497,11 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         Ok(found.into_iter().map(|len| len.map_or(Presence::Absent, Presence::Present)).collect())
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         self.ready().await?;
         let _alone = self.changes.write().await;
@@ -509,7 +509,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.mark_dead(cids).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.ready().await?;
         let limit = limit.clamp(1, 10_000);
         let last: Option<Cid> = match from {
@@ -533,22 +533,22 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         Ok(ListPage { blocks, next })
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
         names::point(&self.account, name, cid).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         names::all(&self.account, prefix).await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
         names::forget(&self.account, name).await
     }
 
     /// Reports bytes of block data. Dead blocks count until their bundle is compacted.
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.ready().await?;
         let used = self.index.bytes();
         let capacity = self.account.options().capacity;
@@ -556,11 +556,11 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         Ok(Usage { used_bytes: Some(used), capacity_bytes: capacity, available_bytes: available })
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.account.probe().await
     }
 
-    async fn compact(&self) -> Result<bool, BackendError> {
+    async fn compact(&self) -> Result<bool> {
         if self.account.options().read_only {
             return Ok(false);
         }

@@ -31,7 +31,7 @@ use super::store::{PackReader, PackStore, Tag};
 use super::unpacked::UnpackedBytes;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
 use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::backends::notice::Notice;
@@ -109,7 +109,7 @@ impl PackBackend {
         id: Uuid,
         limits: Limits,
         dir: Option<&Path>,
-    ) -> Result<Self, BackendError> {
+    ) -> Result<Self> {
         let index = Index::open(dir, id).map_err(|error| local(&error))?;
         let is_large = index.pack_count() / pack_store.page() >= LARGE_LISTING_PAGES;
         Ok(Self {
@@ -193,10 +193,7 @@ impl PackBackend {
 
     /// Returns the packs that still exist with their indexed length, and removes the others from
     /// the index.
-    pub(super) async fn there(
-        &self,
-        packs: BTreeSet<String>,
-    ) -> Result<BTreeSet<String>, BackendError> {
+    pub(super) async fn there(&self, packs: BTreeSet<String>) -> Result<BTreeSet<String>> {
         let requests: Vec<_> = packs
             .into_iter()
             .map(|name| async move { Ok((self.pack_store.length(&name).await?, name)) })
@@ -214,10 +211,7 @@ impl PackBackend {
     }
 
     /// Returns the live location of each block, after confirming that its pack exists.
-    pub(super) async fn locate(
-        &self,
-        cids: &[Cid],
-    ) -> Result<Vec<Option<BlockLocation>>, BackendError> {
+    pub(super) async fn locate(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>> {
         if self.trusts_listing.load(Ordering::Relaxed) {
             return self.found(cids);
         }
@@ -239,12 +233,12 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    pub(super) fn found(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>, BackendError> {
+    pub(super) fn found(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>> {
         cids.iter().map(|id| self.index.find(id).map_err(|error| local(&error))).collect()
     }
 
     /// Stores the small blocks that have no live copy, sharing packs with concurrent calls.
-    pub(super) async fn put_small(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(super) async fn put_small(&self, blocks: &[Block]) -> Result<()> {
         if blocks.is_empty() {
             return Ok(());
         }
@@ -272,7 +266,7 @@ impl PackBackend {
 
     /// Returns a packed block if its stored copy is damaged. An upload that succeeds may be taken as a
     /// verification, and the store's checksum covers only the bytes that it carried.
-    async fn unless_intact(&self, block: &Block) -> Result<Option<Block>, BackendError> {
+    async fn unless_intact(&self, block: &Block) -> Result<Option<Block>> {
         match self.get_small(&block.cid, None).await {
             Ok(Some(data)) if data == block.data => Ok(None),
             Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
@@ -280,7 +274,7 @@ impl PackBackend {
         }
     }
 
-    pub(super) async fn put_unpacked(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(super) async fn put_unpacked(&self, blocks: &[Block]) -> Result<()> {
         if !blocks.is_empty() {
             self.inner.put_many(blocks).await?;
             self.unpacked.add(blocks.iter().map(|block| block.data.len() as u64).sum());
@@ -301,11 +295,7 @@ impl PackBackend {
         self.pack_store.hold(self.index.bytes());
     }
 
-    async fn get_small(
-        &self,
-        id: &Cid,
-        range: Option<&Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn get_small(&self, id: &Cid, range: Option<&Range<u64>>) -> Result<Option<Bytes>> {
         for _ in 0..ATTEMPTS_MAX {
             let Some(at) = self.index.find(id).map_err(|error| local(&error))? else {
                 return Ok(None);
@@ -329,11 +319,7 @@ impl PackBackend {
     }
 
     /// Reads a range of the block at `at`. Returns `None` if its pack is gone.
-    async fn read_block(
-        &self,
-        at: &BlockLocation,
-        mut range: Range<u64>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read_block(&self, at: &BlockLocation, mut range: Range<u64>) -> Result<Option<Bytes>> {
         let (pack, len) = (at.pack.as_str(), self.index.length(&at.pack));
         // Clamp to the pack's length. A long range may be split into requests, and stores reject
         // one that starts past the end.
@@ -353,7 +339,7 @@ impl PackBackend {
     }
 
     /// Marks every live packed copy of these blocks as dead.
-    async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn mark_dead(&self, cids: &[Cid]) -> Result<()> {
         self.planned.lock().clear();
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
@@ -377,7 +363,7 @@ impl PackBackend {
         before: Arc<CachedHead>,
         more: Positions,
         also: impl FnOnce(&mut Head),
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         let CachedHead { mut head, tag, mut dead } = Arc::unwrap_or_clone(before);
         let mut replaced = Vec::new();
         let merged = head.dead.len() >= LISTS_MAX;
@@ -419,7 +405,7 @@ impl PackBackend {
     }
 }
 
-pub(super) fn encode(head: &Head) -> Result<Bytes, BackendError> {
+pub(super) fn encode(head: &Head) -> Result<Bytes> {
     let text = head.encode().map_err(|why| BackendError::new(ErrorKind::Other, why))?;
     Ok(text.into())
 }
@@ -431,11 +417,7 @@ pub(super) fn local(error: &std::io::Error) -> BackendError {
 
 #[async_trait]
 impl PackReader for PackBackend {
-    async fn read_content(
-        &self,
-        pack: &str,
-        range: Range<u64>,
-    ) -> Result<Option<Bytes>, BackendError> {
+    async fn read_content(&self, pack: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         if !is_encoded(pack) {
             return self.pack_store.read(pack, Some(range)).await;
         }
@@ -466,11 +448,11 @@ impl Backend for PackBackend {
         self.inner.journal()
     }
 
-    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+    async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
 
-    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         if self.capabilities().read_only {
             return self.inner.put_many(blocks).await;
@@ -500,7 +482,7 @@ impl Backend for PackBackend {
         self.inner.leaves_from().filter(|from| *from > packed)
     }
 
-    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         if let Some(packs) = self.leaf_packs.as_ref().filter(|_| !self.capabilities().read_only) {
             return packs.put(self, leaves).await;
         }
@@ -514,7 +496,7 @@ impl Backend for PackBackend {
         }
     }
 
-    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         // On a disk, checkpoint blocks are mostly separate files, so recovery need not wait for the
         // index.
         if self.limits.least > 1
@@ -545,7 +527,7 @@ impl Backend for PackBackend {
         }
     }
 
-    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.usable().await?;
         let of = |at: Option<BlockLocation>| {
             at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()))
@@ -577,11 +559,11 @@ impl Backend for PackBackend {
         Ok(found)
     }
 
-    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+    async fn delete(&self, cid: &Cid) -> Result<()> {
         self.delete_many(std::slice::from_ref(cid)).await
     }
 
-    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.inner.delete_many(cids).await?;
         self.ready().await?;
         if cids.iter().any(|cid| self.pack_of(cid).is_none()) {
@@ -591,7 +573,7 @@ impl Backend for PackBackend {
         self.mark_dead(cids).await
     }
 
-    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.ready().await?;
         let limit = limit.clamp(1, 10_000);
         let not_one = |text: &str| check::invalid_cursor(text);
@@ -622,19 +604,19 @@ impl Backend for PackBackend {
         Ok(page)
     }
 
-    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.inner.put_name(name, cid).await
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.inner.names(prefix).await
     }
 
-    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+    async fn delete_name(&self, name: &str) -> Result<()> {
         self.inner.delete_name(name).await
     }
 
-    async fn usage(&self) -> Result<Usage, BackendError> {
+    async fn usage(&self) -> Result<Usage> {
         self.usable().await?;
         let usage = self.inner.usage().await?;
         self.unpacked.note_usage(&usage, self.index.bytes());
@@ -646,11 +628,11 @@ impl Backend for PackBackend {
         self.unpacked.total(self.index.bytes(), estimate)
     }
 
-    async fn probe(&self) -> Result<(), BackendError> {
+    async fn probe(&self) -> Result<()> {
         self.inner.probe().await
     }
 
-    async fn compact(&self) -> Result<bool, BackendError> {
+    async fn compact(&self) -> Result<bool> {
         if self.capabilities().read_only {
             return Ok(false);
         }
@@ -678,7 +660,7 @@ impl Backend for PackBackend {
             && known.is_some_and(is_due)
     }
 
-    async fn maintain(&self) -> Result<(), BackendError> {
+    async fn maintain(&self) -> Result<()> {
         let _alone = self.compacting.lock().await;
         self.ready().await?;
         self.delete_retired().await?;
@@ -689,7 +671,7 @@ impl Backend for PackBackend {
         &self,
         cid: &Cid,
         is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
-    ) -> Result<Vec<Block>, BackendError> {
+    ) -> Result<Vec<Block>> {
         self.read_neighbours(cid, is_wanted).await
     }
 
@@ -697,14 +679,14 @@ impl Backend for PackBackend {
         self.trusts_listing.store(true, Ordering::Relaxed);
     }
 
-    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         match &self.leaf_packs {
             Some(packs) => packs.presence(self, cids).await,
             None => self.presence(cids).await,
         }
     }
 
-    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
         // A node lies beside the leaves of its own file, which the reader fetches one by one.
         if self.leaf_packs.is_some() && cid.codec() == cid::RAW {
             if self.pack_of(cid).is_none() {
@@ -735,7 +717,7 @@ impl Backend for PackBackend {
         self.only.get_or_init(|| pack);
     }
 
-    async fn repair_head(&self) -> Result<(), BackendError> {
+    async fn repair_head(&self) -> Result<()> {
         self.replace_damaged_head().await
     }
 
@@ -747,7 +729,7 @@ impl Backend for PackBackend {
         self.inner.locked_until()
     }
 
-    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+    async fn run_trial(&self, trial: Trial) -> Result<bool> {
         let trial = match (trial, &self.leaf_packs) {
             (Trial::FullPack(0), Some(packs)) => Trial::FullPack(packs.largest_object()),
             _ => trial,

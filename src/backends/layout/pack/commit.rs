@@ -10,7 +10,7 @@ use super::backend::PackBackend;
 use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Contents, Sealed};
 use super::name::{now, pack_name};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
 use crate::types::Block;
@@ -66,7 +66,7 @@ impl PackBackend {
 
     /// Queues `blocks` and waits until they are stored. The caller that obtains an upload permit
     /// writes the queued batch on behalf of the others.
-    pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<(), BackendError> {
+    pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<()> {
         if is_express() {
             return self.store(&blocks).await;
         }
@@ -128,7 +128,7 @@ impl PackBackend {
 
     /// Seals and uploads a pack. A batch below the minimum count is stored unpacked in the inner
     /// backend.
-    async fn store(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    async fn store(&self, blocks: &[Block]) -> Result<()> {
         if blocks.len() < self.limits.least {
             return self.put_unpacked(blocks).await;
         }
@@ -136,7 +136,7 @@ impl PackBackend {
         self.upload(&name, &sealed).await
     }
 
-    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<(), BackendError> {
+    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<()> {
         let limit = super::limits::max_packs(self.kind);
         if self.index.pack_count() >= limit {
             let text = format!(
@@ -157,7 +157,7 @@ impl PackBackend {
         &self,
         form: PackFormat,
         blocks: Vec<Block>,
-    ) -> Result<(String, Sealed), BackendError> {
+    ) -> Result<(String, Sealed)> {
         let encode = self.encoder(form);
         build(move || encode(&Contents::of(&blocks))).await
     }
@@ -167,7 +167,7 @@ impl PackBackend {
         &self,
         leaves: Leaves,
         trailer: Vec<Block>,
-    ) -> Result<(String, Sealed), BackendError> {
+    ) -> Result<(String, Sealed)> {
         let encode = self.encoder(self.limits.form);
         build(move || {
             let failure = Cell::new(None);
@@ -190,7 +190,7 @@ impl PackBackend {
     fn encoder(
         &self,
         form: PackFormat,
-    ) -> impl Fn(&Contents<'_>) -> Result<(String, Sealed), BackendError> + use<> {
+    ) -> impl Fn(&Contents<'_>) -> Result<(String, Sealed)> + use<> {
         let id = self.id;
         let encoding = self.encoding.clone();
         move |contents| {
@@ -207,8 +207,8 @@ impl PackBackend {
 }
 
 async fn build(
-    work: impl FnOnce() -> Result<(String, Sealed), BackendError> + Send + 'static,
-) -> Result<(String, Sealed), BackendError> {
+    work: impl FnOnce() -> Result<(String, Sealed)> + Send + 'static,
+) -> Result<(String, Sealed)> {
     tokio::task::spawn_blocking(work).await.map_err(cannot_build)?
 }
 

@@ -17,7 +17,7 @@ use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
 use super::name::{is_encoded, now};
 use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{ErrorKind, Result};
 use crate::types::Block;
 
 /// With room for fewer packs than this, replaced packs are deleted at once.
@@ -66,7 +66,7 @@ impl Groups {
 impl PackBackend {
     /// Deletes packs whose grace period has expired, then repacks one group. Returns whether more
     /// groups remain. The steps up to the one that returns false are a run.
-    pub(super) async fn compact_some(&self) -> Result<bool, BackendError> {
+    pub(super) async fn compact_some(&self) -> Result<bool> {
         let mut groups = std::mem::take(&mut *self.planned.lock());
         self.ready().await?;
         if groups.is_empty() {
@@ -110,18 +110,18 @@ impl PackBackend {
 
     /// Deletes retired packs whose grace period has expired and removes them from the head. Returns
     /// their number. Plaintext and older keys get no grace period.
-    pub(super) async fn delete_retired(&self) -> Result<u64, BackendError> {
+    pub(super) async fn delete_retired(&self) -> Result<u64> {
         let due = now().seconds - READER_GRACE_S;
         let is_outdated = self.encoding.outdated();
         self.delete_retired_where(|name, at| at <= due || is_outdated(name)).await
     }
 
     /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh it.
-    async fn delete_replaced(&self) -> Result<u64, BackendError> {
+    async fn delete_replaced(&self) -> Result<u64> {
         self.delete_retired_where(|name, _| self.replaced.lock().contains(name)).await
     }
 
-    async fn delete_replaced_if_low_on_space(&self) -> Result<(), BackendError> {
+    async fn delete_replaced_if_low_on_space(&self) -> Result<()> {
         if self.replaced.lock().is_empty() {
             return Ok(());
         }
@@ -132,10 +132,7 @@ impl PackBackend {
         Ok(())
     }
 
-    async fn delete_retired_where(
-        &self,
-        is_due: impl Fn(&str, i64) -> bool,
-    ) -> Result<u64, BackendError> {
+    async fn delete_retired_where(&self, is_due: impl Fn(&str, i64) -> bool) -> Result<u64> {
         let head = &self.refresh_head().await?.head;
         self.replaced.lock().retain(|name| head.retired.contains_key(name));
         let old = head.retired.iter().filter(|(name, at)| is_due(name, **at));
@@ -161,7 +158,7 @@ impl PackBackend {
 
     /// Returns the groups worth repacking: dead packs first, which need no free space, then mostly
     /// dead and outdated ones, then small ones.
-    async fn groups(&self, merges_small: bool) -> Result<VecDeque<Vec<String>>, BackendError> {
+    async fn groups(&self, merges_small: bool) -> Result<VecDeque<Vec<String>>> {
         let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
             return Ok(VecDeque::new());
@@ -193,11 +190,7 @@ impl PackBackend {
     }
 
     /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
-    pub(super) async fn download(
-        &self,
-        name: &str,
-        len: u64,
-    ) -> Result<Option<(Bytes, Label)>, BackendError> {
+    pub(super) async fn download(&self, name: &str, len: u64) -> Result<Option<(Bytes, Label)>> {
         if is_encoded(name) {
             return match self.encoded(name, len).read_whole(self.id).await {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
@@ -222,7 +215,7 @@ impl PackBackend {
         &self,
         name: &str,
         dead: Option<&BTreeSet<u32>>,
-    ) -> Result<Option<Vec<Moved>>, BackendError> {
+    ) -> Result<Option<Vec<Moved>>> {
         let is_dead = |position| dead.is_some_and(|dead| dead.contains(&position));
         let rows = self.index.rows(name) as u32;
         if rows > 0 && (0..rows).all(is_dead) {
@@ -254,7 +247,7 @@ impl PackBackend {
 
     /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
     /// that were retired and written.
-    async fn repack(&self, group: &[String]) -> Result<(usize, usize), BackendError> {
+    async fn repack(&self, group: &[String]) -> Result<(usize, usize)> {
         let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
             return Ok((0, 0));
@@ -327,7 +320,7 @@ impl PackBackend {
         &self,
         form: PackFormat,
         moved: Vec<Moved>,
-    ) -> Result<(Vec<(String, Sealed)>, Vec<((String, u32), (String, u32))>), BackendError> {
+    ) -> Result<(Vec<(String, Sealed)>, Vec<((String, u32), (String, u32))>)> {
         let mut first: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
         let (mut parts, mut froms): (Vec<Vec<Block>>, Vec<((String, u32), (usize, u32))>) =
             (Vec::new(), Vec::new());
@@ -359,7 +352,7 @@ impl PackBackend {
     }
 
     /// Applies `edit` to the head, retrying on conflicts.
-    pub(super) async fn edit(&self, edit: impl Fn(&mut Head)) -> Result<(), BackendError> {
+    pub(super) async fn edit(&self, edit: impl Fn(&mut Head)) -> Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
             if self.change(known, Positions::new(), &edit).await? {

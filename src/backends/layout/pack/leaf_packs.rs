@@ -15,7 +15,7 @@ use super::label::BLOCKS_MAX;
 use super::limits::SIZES;
 use crate::backends::backend::Presence;
 use crate::backends::check;
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
 use crate::runtime::buffers;
@@ -77,11 +77,7 @@ impl LeafPacks {
     }
 
     /// Returns which blocks are in packs. Needs no request for fresh packs.
-    async fn packed(
-        &self,
-        backend: &PackBackend,
-        cids: &[Cid],
-    ) -> Result<Vec<Presence>, BackendError> {
+    async fn packed(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         backend.usable().await?;
         let is_fresh = |at: &BlockLocation| {
             self.fresh.lock().get(&at.pack).is_some_and(|at| at.elapsed() < FRESH)
@@ -97,11 +93,7 @@ impl LeafPacks {
     }
 
     /// See [`crate::backends::Backend::presence_for_upload`].
-    pub async fn presence(
-        &self,
-        backend: &PackBackend,
-        cids: &[Cid],
-    ) -> Result<Vec<Presence>, BackendError> {
+    pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut found = self.packed(backend, cids).await?;
         let (others, slots): (Vec<Cid>, Vec<_>) = cids
             .iter()
@@ -131,7 +123,7 @@ impl LeafPacks {
     }
 
     /// Stores the leaves that are in no pack, and waits for those that another call is uploading.
-    pub async fn put(&self, backend: &PackBackend, leaves: &Leaves) -> Result<(), BackendError> {
+    pub async fn put(&self, backend: &PackBackend, leaves: &Leaves) -> Result<()> {
         let mut left = leaves.clone();
         while !left.rows().is_empty() {
             let released = self.released.notified();
@@ -162,7 +154,7 @@ impl LeafPacks {
         backend: &PackBackend,
         leaves: &Leaves,
         trailer: &[Block],
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         let cids: Vec<Cid> = leaves.rows().iter().map(|(cid, _)| *cid).collect();
         let found = self.packed(backend, &cids).await?;
         let due = leaves.only(
@@ -192,7 +184,7 @@ impl LeafPacks {
         backend: &PackBackend,
         leaves: &Leaves,
         trailer: &[Block],
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         let bytes: u64 = trailer.iter().map(|block| block.data.len() as u64).sum();
         let fits = leaves.bytes() + bytes <= self.pack_bytes
             && leaves.rows().len() + trailer.len() <= BLOCKS_MAX
@@ -219,7 +211,7 @@ impl LeafPacks {
         leaves: &Leaves,
         rows: &[(Cid, u64)],
         trailer: &[Block],
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         let _permit = if is_express() {
             None
         } else {

@@ -16,7 +16,7 @@ use super::label::{BLOCKS_MAX, Label, Read};
 use super::name::{before, is_encoded, is_pack};
 use super::store::HeadState;
 use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{ErrorKind, Result};
 use crate::runtime::progress;
 use crate::types::error::{ErrorCode, damaged};
 
@@ -26,7 +26,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 impl PackBackend {
     /// Loads the index on first use. A writer also creates the head if it is missing, because
     /// checking a missing head costs more than revalidating a cached one.
-    pub(super) async fn ready(&self) -> Result<(), BackendError> {
+    pub(super) async fn ready(&self) -> Result<()> {
         let open = || async {
             self.refresh(true).await?;
             let known = self.known.lock().await.clone();
@@ -43,7 +43,7 @@ impl PackBackend {
 
     /// Like [`Self::ready`], but adds only the newest packs to a large saved index. The caller must
     /// confirm a pack that it finds, and must not conclude that a block is absent.
-    pub(super) async fn usable(&self) -> Result<(), BackendError> {
+    pub(super) async fn usable(&self) -> Result<()> {
         let needs_listing = self.trusts_listing.load(Ordering::Relaxed);
         match self.resumed.as_ref().filter(|_| !needs_listing && !self.opened.initialized()) {
             Some(resumed) => resumed.get_or_try_init(|| self.refresh(false)).await.map(drop),
@@ -52,7 +52,7 @@ impl PackBackend {
     }
 
     /// Fetches the current head and applies it to the index.
-    pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>, BackendError> {
+    pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>> {
         let mut known = self.known.lock().await;
         for attempt in 1..=ATTEMPTS_MAX {
             let before = known.as_ref().and_then(|known| known.tag.as_ref());
@@ -92,7 +92,7 @@ impl PackBackend {
         head: &mut Head,
         before: Option<&CachedHead>,
         is_last_attempt: bool,
-    ) -> Result<Option<Positions>, BackendError> {
+    ) -> Result<Option<Positions>> {
         let before = before.filter(|before| head.dead.starts_with(&before.head.dead));
         let mut dead = before.map(|before| before.dead.clone()).unwrap_or_default();
         let names = head.dead.split_off(before.map_or(0, |before| before.head.dead.len()));
@@ -119,7 +119,7 @@ impl PackBackend {
     ///
     /// The head is read first. Replacement packs are written before the head retires the originals,
     /// so the listing that follows includes them.
-    pub(super) async fn refresh(&self, all: bool) -> Result<(), BackendError> {
+    pub(super) async fn refresh(&self, all: bool) -> Result<()> {
         let known = self.refresh_head().await?;
         if let Some(only) = self.only.get() {
             if let Some(name) = only
@@ -164,7 +164,7 @@ impl PackBackend {
         Ok(())
     }
 
-    async fn load_labels(&self, packs: Vec<(Arc<str>, u64)>) -> Result<(), BackendError> {
+    async fn load_labels(&self, packs: Vec<(Arc<str>, u64)>) -> Result<()> {
         let total = packs.len();
         let load = |(name, len): (Arc<str>, u64)| async move { self.load_pack(&name, len).await };
         let mut loads = stream::iter(packs).map(load).buffer_unordered(CONCURRENCY);
@@ -182,7 +182,7 @@ impl PackBackend {
         Ok(())
     }
 
-    async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
+    async fn load_pack(&self, name: &str, len: u64) -> Result<()> {
         match self.read_label(name, len).await? {
             Some(label) => self.index.add(name, len, &label).map_err(|error| local(&error)),
             None => Ok(()),
@@ -191,11 +191,7 @@ impl PackBackend {
 
     /// Reads a pack's label. If that is damaged, scans the pack for the blocks that can be
     /// recovered. Returns `None` if the pack is missing or has none.
-    pub(super) async fn read_label(
-        &self,
-        name: &str,
-        len: u64,
-    ) -> Result<Option<Label>, BackendError> {
+    pub(super) async fn read_label(&self, name: &str, len: u64) -> Result<Option<Label>> {
         if is_encoded(name) {
             return match self.encoded(name, len).label(self.id).await {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
@@ -240,7 +236,7 @@ impl PackBackend {
 
     /// Replaces a head that fails its checksum in two reads by the last one that was read, or else
     /// by an empty one. Blocks that become live again are deleted by the next garbage collection.
-    pub(super) async fn replace_damaged_head(&self) -> Result<(), BackendError> {
+    pub(super) async fn replace_damaged_head(&self) -> Result<()> {
         let mut known = self.known.lock().await;
         let found = self.pack_store.head(None).await?;
         let HeadState::Is(bytes, tag) = &found else { return Ok(()) };

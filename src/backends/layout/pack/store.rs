@@ -5,7 +5,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::backends::error::BackendError;
+use crate::backends::error::Result;
 use crate::types::cid;
 
 /// An opaque object version, such as an `ETag`.
@@ -48,18 +48,14 @@ pub(crate) trait PackStore: Send + Sync + 'static {
 
     /// Stores an object atomically and durably, replacing any with the same name. A name always
     /// denotes the same content.
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError>;
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
 
     /// Reads an object, or a range that may extend past its end. Returns `None` if the object does
     /// not exist.
-    async fn read(
-        &self,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError>;
+    async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 
     /// Returns an object's length, or `None` if it does not exist.
-    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError>;
+    async fn length(&self, name: &str) -> Result<Option<u64>>;
 
     /// Returns the preferred page size for [`PackStore::list`].
     fn page(&self) -> usize {
@@ -68,32 +64,28 @@ pub(crate) trait PackStore: Send + Sync + 'static {
 
     /// Returns up to `limit` packs whose names sort after `after`, in order, with their lengths.
     /// Only the last page may be short.
-    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError>;
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>>;
 
     /// Deletes objects, ignoring those that do not exist.
-    async fn delete(&self, names: &[String]) -> Result<(), BackendError>;
+    async fn delete(&self, names: &[String]) -> Result<()>;
 
     /// Reads the head, skipping the transfer if its tag is still `known`.
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError>;
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState>;
 
     /// Replaces the head if its tag is `before`, or creates it if `before` is `None`. Returns
     /// `false` on a conflict.
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError>;
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool>;
 
     /// Reports the total size of all packs, so that the backend can include it in its usage.
     fn hold(&self, bytes: u64);
 
     /// Fails with `Full` if `more` additional bytes would exceed `capacity=`.
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError>;
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()>;
 }
 
 /// Reads a pack's content, whether or not it is stored in an encoded form.
 #[async_trait]
 pub(super) trait PackReader: Sync {
     /// Like [`PackStore::read`] of a range.
-    async fn read_content(
-        &self,
-        pack: &str,
-        range: Range<u64>,
-    ) -> Result<Option<Bytes>, BackendError>;
+    async fn read_content(&self, pack: &str, range: Range<u64>) -> Result<Option<Bytes>>;
 }

@@ -11,7 +11,7 @@ use super::external_sort::ExternalSorter;
 use super::lsm_tree::{View, is_block_index_key};
 use crate::metadata::engine::row_buffer::Row;
 use crate::metadata::engine::traits::{Commit, Reader, Transaction};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 
 pub(super) struct BulkTransaction<'e> {
     engine: &'e EmbeddedEngine,
@@ -35,7 +35,7 @@ impl<'e> BulkTransaction<'e> {
 }
 
 impl Reader for BulkTransaction<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.view.get(key)
     }
 
@@ -44,7 +44,7 @@ impl Reader for BulkTransaction<'_> {
         start: &[u8],
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         self.view.scan(start, end, visit)
     }
 }
@@ -58,7 +58,7 @@ impl Transaction for BulkTransaction<'_> {
         self.push((key, None));
     }
 
-    fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
+    fn commit(self: Box<Self>) -> Result<Commit> {
         let Self { engine, view, rows } = *self;
         drop(view);
         engine.space.admit(false)?;

@@ -20,7 +20,7 @@ use super::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 use super::wal::{Replayed, Wal};
 use crate::metadata::engine::row_buffer::{Row, rows_in};
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 
 /// Key of the log position up to which tables are flushed, stored as a big-endian u64.
@@ -103,7 +103,7 @@ fn value_in<'m>(
     memtables: impl IntoIterator<Item = (&'m Arc<Memtable>, usize)>,
     key: &[u8],
     below: impl FnOnce() -> fjall::Result<Option<fjall::Slice>>,
-) -> Result<Option<Vec<u8>>, MetadataError> {
+) -> Result<Option<Vec<u8>>> {
     for (memtable, watermark) in memtables {
         if let Some((_, value)) = memtable.rows.read().get(key, watermark) {
             return Ok(value.map(<[u8]>::to_vec));
@@ -120,7 +120,7 @@ impl LsmTree {
         database: Database,
         [rows, blocks]: [Keyspace; 2],
         memtable_bytes: u64,
-    ) -> Result<Self, MetadataError> {
+    ) -> Result<Self> {
         let from = rows.get(LOG_KEY).map_err(|e| open_error(&e))?;
         let from = from.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?)));
         let mut memtables = VecDeque::from([Memtable::new(memtable_bytes, Arc::default())]);
@@ -147,7 +147,7 @@ impl LsmTree {
     }
 
     /// Returns the latest committed value of `key`.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let memtables = Arc::clone(&self.memtables.read());
         value_in(memtables.iter().map(|one| (one, LATEST)), key, || self.keyspace(key).get(key))
     }
@@ -162,7 +162,7 @@ impl LsmTree {
     }
 
     /// Writes one commit atomically. Callers must serialize commits.
-    pub fn commit(&self, writes: &VersionedRows) -> Result<(), MetadataError> {
+    pub fn commit(&self, writes: &VersionedRows) -> Result<()> {
         if writes.bytes() > MAX_COMMIT_BYTES {
             return Err(MetadataError::Invalid("the transaction exceeds 1 GiB"));
         }
@@ -177,19 +177,19 @@ impl LsmTree {
     }
 
     /// Blocks while flushes lag behind writes (backpressure).
-    pub fn admit(&self) -> Result<(), MetadataError> {
+    pub fn admit(&self) -> Result<()> {
         self.wait_for_flush(MAX_SEALED_MEMTABLES - 1)
     }
 
     /// Flushes all commits to tables and waits for completion. Must not be called during a commit.
-    pub fn flush_all(&self) -> Result<(), MetadataError> {
+    pub fn flush_all(&self) -> Result<()> {
         if !self.log.newest().is_empty() {
             self.rotate()?;
         }
         self.wait_for_flush(0)
     }
 
-    fn rotate(&self) -> Result<(), MetadataError> {
+    fn rotate(&self) -> Result<()> {
         let end = self.log.rotate()?;
         let next = self.memtables.read()[0].seal(end, self.memtable_bytes);
         Arc::make_mut(&mut self.memtables.write()).push_front(next);
@@ -199,7 +199,7 @@ impl LsmTree {
     }
 
     /// Blocks until at most `max_sealed` memtables await a flush.
-    pub fn wait_for_flush(&self, max_sealed: usize) -> Result<(), MetadataError> {
+    pub fn wait_for_flush(&self, max_sealed: usize) -> Result<()> {
         let mut sealed = self.sealed.lock();
         self.changed
             .wait_while(&mut sealed, |sealed| sealed.ends.len() > max_sealed && !sealed.stopped);
@@ -304,12 +304,7 @@ impl View<'_> {
         self.memtables.iter().zip(std::iter::once(self.watermark).chain(std::iter::repeat(LATEST)))
     }
 
-    fn scan_from(
-        &self,
-        layer: usize,
-        range: (&[u8], &[u8]),
-        visit: &mut Visit<'_>,
-    ) -> Result<(), MetadataError> {
+    fn scan_from(&self, layer: usize, range: (&[u8], &[u8]), visit: &mut Visit<'_>) -> Result<()> {
         if let Some((memtable, watermark)) = self.layers().nth(layer) {
             let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range, visit);
             return scan_over((|| memtable.rows.read(), watermark), range, lower, visit);
@@ -325,11 +320,11 @@ impl View<'_> {
 }
 
 impl Reader for View<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         value_in(self.layers(), key, || self.tables.get(self.tree.keyspace(key), key))
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<(), MetadataError> {
+    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         if start < end { self.scan_from(0, (start, end), visit) } else { Ok(()) }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::free_space::{COMMITS_PER_PROBE, DELETE_RESERVE_BYTES, RESERVE_BYTES};
 use super::*;
+use crate::metadata::error::MetadataError;
 use crate::metadata::{keys, tests};
 use crate::types::{FileKind, Ino};
 

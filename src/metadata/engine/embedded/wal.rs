@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::errors::{damaged, io_error, poisoned_error};
 use crate::metadata::engine::row_buffer::{Row, RowBuffer};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{failpoint, replace_file};
 
 const VERSION: u8 = 1;
@@ -133,11 +133,7 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
 /// Handles the data after `end`, the last complete record in the file at `start`, and in the
 /// `later` files. Data that was never synced is set aside. If it had been synced, this reports
 /// corruption and changes nothing.
-fn truncate_torn_tail(
-    dir: &Path,
-    (start, end): (u64, u64),
-    later: &[u64],
-) -> Result<(), MetadataError> {
+fn truncate_torn_tail(dir: &Path, (start, end): (u64, u64), later: &[u64]) -> Result<()> {
     let mut tails = Vec::new();
     for (first, whole) in later.iter().map(|first| (*first, 0)).chain([(start, end - start)]) {
         let path = path_of(dir, first);
@@ -171,7 +167,7 @@ impl Wal {
         dir: &Path,
         from: Option<u64>,
         replay: &mut dyn FnMut(Replayed<'_>),
-    ) -> Result<Self, MetadataError> {
+    ) -> Result<Self> {
         let (mut start, mut starts) = (from.unwrap_or(0), list_file_starts(dir).map_err(io_error)?);
         if from.is_none() && starts.is_empty() {
             File::create_new(path_of(dir, start)).map_err(io_error)?;
@@ -225,7 +221,7 @@ impl Wal {
         state.start..state.end
     }
 
-    fn lock_unpoisoned(&self) -> Result<MutexGuard<'_, State>, MetadataError> {
+    fn lock_unpoisoned(&self) -> Result<MutexGuard<'_, State>> {
         let state = self.state.lock();
         state.failed.as_deref().map(poisoned_error).map_or(Ok(state), Err)
     }
@@ -237,7 +233,7 @@ impl Wal {
     }
 
     /// Fails if the log is poisoned.
-    pub fn check(&self) -> Result<(), MetadataError> {
+    pub fn check(&self) -> Result<()> {
         self.lock_unpoisoned().map(drop)
     }
 
@@ -248,7 +244,7 @@ impl Wal {
 
     /// Writes a commit of less than 4 GiB to the operating system. On error the commit is not in
     /// the log, but later appends may succeed.
-    pub fn append<'r>(&self, rows: impl Iterator<Item = Row<'r>>) -> Result<(), MetadataError> {
+    pub fn append<'r>(&self, rows: impl Iterator<Item = Row<'r>>) -> Result<()> {
         let state = &mut *self.lock_unpoisoned()?;
         let mut record = std::mem::take(&mut state.record);
         record.0.clear();
@@ -269,7 +265,7 @@ impl Wal {
     }
 
     /// Starts a new file and returns its start position. The current file must not be empty.
-    pub fn rotate(&self) -> Result<u64, MetadataError> {
+    pub fn rotate(&self) -> Result<u64> {
         let state = &mut *self.lock_unpoisoned()?;
         let file = File::create_new(path_of(&self.dir, state.end)).map_err(io_error)?;
         state.unsynced.push(std::mem::replace(&mut state.file, Arc::new(file)));
@@ -280,7 +276,7 @@ impl Wal {
     /// Blocks until all earlier appends and new files are durable. One caller flushes on behalf of
     /// all, while commits continue. A failure poisons the log, because the kernel reports an fsync
     /// error only once.
-    pub fn sync(&self) -> Result<(), MetadataError> {
+    pub fn sync(&self) -> Result<()> {
         let mut state = self.state.lock();
         let wanted = (state.end, state.start);
         loop {
@@ -317,7 +313,7 @@ impl Wal {
 
     /// Syncs and appends an empty record that proves it, so that corruption of the last commits is
     /// not mistaken for a torn tail.
-    pub fn close(&self) -> Result<(), MetadataError> {
+    pub fn close(&self) -> Result<()> {
         self.sync()?;
         self.append(std::iter::empty())?;
         let state = self.state.lock();

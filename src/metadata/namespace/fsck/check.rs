@@ -12,7 +12,7 @@ use crate::metadata::catalog::{backends, pins};
 use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
 use crate::metadata::namespace::entries::{Entries, order_key};
@@ -84,11 +84,7 @@ impl Fsck {
     /// `repair` fixes everything that can be derived from other rows. Inodes without a name are
     /// moved to `/lost+found`; none is discarded. Repair is not safe against concurrent changes, so
     /// use it only on an unmounted volume.
-    pub fn check(
-        &self,
-        repair: bool,
-        report: &mut dyn FnMut(Problem),
-    ) -> Result<u64, MetadataError> {
+    pub fn check(&self, repair: bool, report: &mut dyn FnMut(Problem)) -> Result<u64> {
         // A partially created or removed snapshot would appear inconsistent.
         let _snapshots = self.snapshots.lock();
         self.snapshots.clear_unfinished()?;
@@ -154,7 +150,7 @@ impl Checker<'_> {
         }
     }
 
-    fn inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
+    fn inode(&self, ino: Ino) -> Result<Option<InodeRecord>> {
         let key = keys::inode(ino);
         // Damaged rows are reported by the scan of the inode table.
         Ok(self.reader.get(&key)?.and_then(|value| decode(&key, &value).ok()))
@@ -175,13 +171,13 @@ impl Checker<'_> {
     fn each(
         &mut self,
         table: u8,
-        each: &mut dyn FnMut(&mut Self, &[u8], &[u8]) -> Result<(), MetadataError>,
-    ) -> Result<(), MetadataError> {
+        each: &mut dyn FnMut(&mut Self, &[u8], &[u8]) -> Result<()>,
+    ) -> Result<()> {
         self.reader.try_each(&[table], |key, value| each(self, key, value))
     }
 
     /// Cross-checks the entries, inodes and content records of the current pass.
-    fn tree(&mut self) -> Result<(), MetadataError> {
+    fn tree(&mut self) -> Result<()> {
         self.each(keys::ORDER, &mut Self::order)?;
         let mut named: HashMap<u64, LinkSummary> = HashMap::new();
         self.each(keys::DENTRY, &mut |check, key, value| check.name(key, value, &mut named))?;
@@ -231,10 +227,7 @@ impl Checker<'_> {
     }
 
     /// Counts the references that earlier versions of files hold.
-    fn version_references(
-        &mut self,
-        refs: &mut HashMap<Cid, (u64, Ino)>,
-    ) -> Result<(), MetadataError> {
+    fn version_references(&mut self, refs: &mut HashMap<Cid, (u64, Ino)>) -> Result<()> {
         let counted = each_inode_version(self.reader, &mut |key, version| {
             match version.inode(key.row).map(|inode| inode.and_then(|inode| inode.content)) {
                 Ok(Some(root)) if version.has_reference && self.is_content_in_pass(&root) => {
@@ -263,7 +256,7 @@ impl Checker<'_> {
     }
 
     /// Checks that all index rows of a pin exist.
-    fn pin(&mut self, root: &Cid, record: &ContentRecord) -> Result<(), MetadataError> {
+    fn pin(&mut self, root: &Cid, record: &ContentRecord) -> Result<()> {
         for key in self.pin_keys(root, record)? {
             if self.reader.get(&key)?.is_none() {
                 self.index(&key, "missing");
@@ -273,14 +266,14 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn pin_keys(&self, root: &Cid, record: &ContentRecord) -> Result<Vec<Vec<u8>>, MetadataError> {
+    fn pin_keys(&self, root: &Cid, record: &ContentRecord) -> Result<Vec<Vec<u8>>> {
         let key = keys::of_cid(keys::QUEUE, root);
         let row = self.reader.get(&key)?.and_then(|value| decode(&key, &value).ok());
         Ok(pins::all_keys(root, record, row.as_ref()))
     }
 
     /// Finds pin index rows that belong to no pin.
-    fn pin_indexes(&mut self) -> Result<(), MetadataError> {
+    fn pin_indexes(&mut self) -> Result<()> {
         for (table, order) in [
             (keys::AT_RISK, PinOrder::ByRisk),
             (keys::DAMAGED, PinOrder::Damaged(CopyState::Corrupt, None)),
@@ -311,7 +304,7 @@ impl Checker<'_> {
     }
 
     /// Checks that a directory order row has a matching entry.
-    fn order(&mut self, key: &[u8], value: &[u8]) -> Result<(), MetadataError> {
+    fn order(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let (Some(parent), Some(cookie)) = (keys::number_in(key), keys::second_number_in(key))
         else {
             self.index(key, "stale");
@@ -343,7 +336,7 @@ impl Checker<'_> {
         key: &[u8],
         value: &[u8],
         named: &mut HashMap<u64, LinkSummary>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let name = keys::rest_of(key).and_then(|name| Name::new(name).ok());
         let (Some(parent), Some(name)) = (keys::number_in(key), name) else {
             if self.pass == 0 {
@@ -407,12 +400,7 @@ impl Checker<'_> {
     }
 
     /// Checks an inode record against the directory entries.
-    fn links(
-        &mut self,
-        ino: Ino,
-        inode: &InodeRecord,
-        named: &LinkSummary,
-    ) -> Result<(), MetadataError> {
+    fn links(&mut self, ino: Ino, inode: &InodeRecord, named: &LinkSummary) -> Result<()> {
         let directory = inode.kind == FileKind::Directory;
         // These two inodes have no directory entry.
         let top = matches!(ino, Ino::ROOT | Ino::SNAPSHOTS);
@@ -486,7 +474,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn parents_of(&self, ino: Ino) -> Result<HashMap<u64, u64>, MetadataError> {
+    fn parents_of(&self, ino: Ino) -> Result<HashMap<u64, u64>> {
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = HashMap::new();
         self.reader.each(&prefix, |key, value| {
@@ -497,7 +485,7 @@ impl Checker<'_> {
     }
 
     /// Finds rows that belong to a missing inode or content record.
-    fn indexes(&mut self) -> Result<(), MetadataError> {
+    fn indexes(&mut self) -> Result<()> {
         for table in [keys::ORPHAN, keys::STAGED, keys::XATTR, keys::PARENT] {
             self.each(table, &mut |check, key, _| {
                 let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
@@ -525,7 +513,7 @@ impl Checker<'_> {
     }
 
     /// Checks that no inode number can be allocated twice.
-    fn numbers(&mut self) -> Result<(), MetadataError> {
+    fn numbers(&mut self) -> Result<()> {
         let mut highest = 0;
         self.each(keys::INODE, &mut |_, key, _| {
             let live = keys::number_in(key).filter(|ino| !Ino(*ino).is_frozen());
@@ -544,7 +532,7 @@ impl Checker<'_> {
     }
 
     /// Checks the recorded quota usage. A repair recounts it along with the counters.
-    fn quotas(&mut self) -> Result<(), MetadataError> {
+    fn quotas(&mut self) -> Result<()> {
         let text = |usage: Option<UsageRecord>| match usage {
             Some(UsageRecord { counted: false, .. }) => "not counted yet".to_owned(),
             Some(usage) => format!("{} bytes and {} inodes", usage.bytes, usage.inodes),
@@ -559,7 +547,7 @@ impl Checker<'_> {
     }
 
     /// Finds directories whose ancestors form a cycle instead of reaching the root.
-    fn check_cycles(&mut self) -> Result<(), MetadataError> {
+    fn check_cycles(&mut self) -> Result<()> {
         let mut rooted: HashSet<u64> = HashSet::new();
         self.each(keys::INODE, &mut |check, key, value| {
             let Ok(inode) = decode::<InodeRecord>(key, value) else { return Ok(()) };

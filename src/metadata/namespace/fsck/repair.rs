@@ -7,7 +7,7 @@ use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::entries::{NewNode, add_entry};
 use crate::metadata::namespace::flags::overriding_flags;
@@ -66,7 +66,7 @@ impl Fixes {
 }
 
 impl Fsck {
-    pub(super) fn repair(&self, fixes: Fixes) -> Result<(), MetadataError> {
+    pub(super) fn repair(&self, fixes: Fixes) -> Result<()> {
         for page in fixes.rows.chunks(PAGE) {
             self.db.run(|tx| {
                 tx.is_repair = true;
@@ -98,7 +98,7 @@ impl Fsck {
     }
 
     /// Rebuilds the per-parent link counts of `inodes`.
-    pub(super) fn relink(&self, inodes: &HashSet<Ino>) -> Result<(), MetadataError> {
+    pub(super) fn relink(&self, inodes: &HashSet<Ino>) -> Result<()> {
         if inodes.is_empty() {
             return Ok(());
         }
@@ -130,7 +130,7 @@ impl Fsck {
     }
 
     /// Links a nameless inode into `/lost+found`.
-    pub(super) fn rescue(&self, ino: Ino) -> Result<(), MetadataError> {
+    pub(super) fn rescue(&self, ino: Ino) -> Result<()> {
         let Ok(folder_name) = Name::new(LOST_AND_FOUND) else { return Ok(()) };
         let Ok(name) = Name::new(format!("#{ino}")) else { return Ok(()) };
         let root = self.tree.inode(Ino::ROOT)?;
@@ -169,7 +169,7 @@ impl Fsck {
         })
     }
 
-    pub fn recount(&self) -> Result<(), MetadataError> {
+    pub fn recount(&self) -> Result<()> {
         // Hold the commit lock, so that nothing changes between counting and storing.
         let mut commit_state = self.db.commit_state.lock();
         let snapshot = self.db.engine.snapshot()?;

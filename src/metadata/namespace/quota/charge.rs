@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::ledger::{Amount, QuotaChain};
 use super::records::orphan_row;
 use crate::metadata::database::Tx;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::{FileKind, Ino};
@@ -23,29 +23,21 @@ impl Tx<'_> {
     }
 
     /// Returns the quotas that apply inside a directory.
-    pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<QuotaChain, MetadataError> {
+    pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<QuotaChain> {
         let db = self.db;
         let chain = db.quotas.chain(&|key| db.engine.get(key), directory)?;
         Ok(self.chain_or_stale(chain, directory))
     }
 
     /// Returns the quotas that an inode is charged to.
-    pub(crate) fn quotas_of(
-        &mut self,
-        ino: Ino,
-        inode: &InodeRecord,
-    ) -> Result<QuotaChain, MetadataError> {
+    pub(crate) fn quotas_of(&mut self, ino: Ino, inode: &InodeRecord) -> Result<QuotaChain> {
         let db = self.db;
         let chain = db.quotas.chain_of(&|key| db.engine.get(key), ino, inode)?;
         Ok(self.chain_or_stale(chain, inode.parent))
     }
 
     /// Charges a new inode to the quotas of `directory`.
-    pub(crate) fn charge_new(
-        &mut self,
-        directory: Ino,
-        inode: &InodeRecord,
-    ) -> Result<(), MetadataError> {
+    pub(crate) fn charge_new(&mut self, directory: Ino, inode: &InodeRecord) -> Result<()> {
         if self.counts() {
             let chain = self.quotas_in(directory)?;
             self.charges.charge(&chain, Amount::of(inode), 1);
@@ -59,7 +51,7 @@ impl Tx<'_> {
         ino: Ino,
         before: &InodeRecord,
         after: &InodeRecord,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         if self.counts() {
             let chain = self.quotas_of(ino, before)?;
             let bytes = after.size.cast_signed() - before.size.cast_signed();
@@ -77,7 +69,7 @@ impl Tx<'_> {
         stored: &InodeRecord,
         chain: QuotaChain,
         forced: bool,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let old = self.quotas_of(ino, stored)?;
         if old != chain {
             self.charges.charge(&old, Amount::of(stored), -1);
@@ -90,22 +82,14 @@ impl Tx<'_> {
 
     /// Writes the orphan row of an inode that lost its last link. The row records the quotas that
     /// it stays charged to.
-    pub(crate) fn charge_orphan(
-        &mut self,
-        ino: Ino,
-        stored: &InodeRecord,
-    ) -> Result<(), MetadataError> {
+    pub(crate) fn charge_orphan(&mut self, ino: Ino, stored: &InodeRecord) -> Result<()> {
         let chain = if self.counts() { self.quotas_of(ino, stored)?.to_vec() } else { Vec::new() };
         self.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
         Ok(())
     }
 
     /// Releases the charge of a reaped orphan, and removes its own quota if it is a directory.
-    pub(crate) fn charge_reap(
-        &mut self,
-        ino: Ino,
-        stored: &InodeRecord,
-    ) -> Result<(), MetadataError> {
+    pub(crate) fn charge_reap(&mut self, ino: Ino, stored: &InodeRecord) -> Result<()> {
         if self.counts() {
             let chain = self.quotas_of(ino, stored)?;
             self.charges.charge(&chain, Amount::of(stored), -1);

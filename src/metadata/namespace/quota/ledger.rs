@@ -9,7 +9,7 @@ use quick_cache::sync::Cache;
 
 use super::records::{QuotaLimits, QuotaUsage, UsageRecord, orphan_quotas};
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::limits::MAX_DEPTH;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
@@ -133,11 +133,7 @@ impl Quotas {
     }
 
     /// Returns the quotas at and above a directory, or `None` if it was deleted.
-    pub(super) fn chain(
-        &self,
-        reader: Getter<'_>,
-        directory: Ino,
-    ) -> Result<Option<QuotaChain>, MetadataError> {
+    pub(super) fn chain(&self, reader: Getter<'_>, directory: Ino) -> Result<Option<QuotaChain>> {
         let generation = self.generation();
         if generation == 0 {
             return Ok(Some(Arc::clone(&self.none)));
@@ -162,7 +158,7 @@ impl Quotas {
         reader: Getter<'_>,
         ino: Ino,
         inode: &InodeRecord,
-    ) -> Result<Option<QuotaChain>, MetadataError> {
+    ) -> Result<Option<QuotaChain>> {
         if ino == Ino::ROOT || self.generation() == 0 {
             return Ok(Some(Arc::clone(&self.none)));
         }
@@ -184,7 +180,7 @@ pub(crate) fn detached_directory_error(directory: Ino) -> MetadataError {
 }
 
 /// Reads the latest value of a key.
-pub(crate) type Getter<'g> = &'g dyn Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
+pub(crate) type Getter<'g> = &'g dyn Fn(&[u8]) -> Result<Option<Vec<u8>>>;
 
 /// Collects the quotas from a directory up to the root. Returns `None` if a directory on the path
 /// is missing.
@@ -192,7 +188,7 @@ pub(super) fn find_quota_chain(
     get: Getter<'_>,
     directory: Ino,
     is_quota: &dyn Fn(Ino) -> bool,
-) -> Result<Option<QuotaChain>, MetadataError> {
+) -> Result<Option<QuotaChain>> {
     let (mut at, mut chain) = (directory, Vec::new());
     for _ in 0..MAX_DEPTH {
         if is_quota(at) {
@@ -256,7 +252,7 @@ impl Quotas {
         &self,
         charges: &Charges,
         put: &mut dyn FnMut(&[u8], &[u8]),
-    ) -> Result<Option<PendingCharges<'_>>, MetadataError> {
+    ) -> Result<Option<PendingCharges<'_>>> {
         if charges.is_empty() {
             return Ok(None);
         }
@@ -343,11 +339,7 @@ impl QuotaTable {
     }
 
     /// Charges the growth already staged below `ino` to its new quota. Changes nothing on error.
-    pub fn adopt_staged(
-        &mut self,
-        ino: Ino,
-        is_below: &dyn Fn(Ino) -> Result<bool, MetadataError>,
-    ) -> Result<(), MetadataError> {
+    pub fn adopt_staged(&mut self, ino: Ino, is_below: &dyn Fn(Ino) -> Result<bool>) -> Result<()> {
         let mut below = Vec::new();
         for (file, entry) in &self.staged {
             if !entry.chain.contains(&ino) && is_below(*file)? {
@@ -377,7 +369,7 @@ impl QuotaTable {
         more: i64,
         growth: i64,
         forced: bool,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         // An orphan row may list quotas that have been removed. Drop them from the staged entry,
         // because a quota that is set again adopts only the entries that do not list it.
         let chain = if chain.iter().all(|at| self.quotas.contains_key(at)) {
@@ -404,8 +396,6 @@ impl QuotaTable {
 }
 
 /// Adapts a snapshot to the getter that [`find_quota_chain`] takes.
-pub(super) fn getter(
-    reader: &dyn Reader,
-) -> impl Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+pub(super) fn getter(reader: &dyn Reader) -> impl Fn(&[u8]) -> Result<Option<Vec<u8>>> {
     |key| reader.get(key)
 }

@@ -9,7 +9,7 @@ use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
 use crate::metadata::database::{CommitState, Database};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::{Commit, Reader};
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, decode};
@@ -23,15 +23,12 @@ const MAX_CACHED_CHAINS: usize = 1 << 16;
 pub(crate) type Counts = BTreeMap<Ino, Amount>;
 
 /// Counts the usage of every directory that matches `is_quota`, in one pass over all inodes.
-pub(crate) fn count(
-    reader: &dyn Reader,
-    is_quota: &dyn Fn(Ino) -> bool,
-) -> Result<Counts, MetadataError> {
+pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Result<Counts> {
     let get = getter(reader);
     let get: Getter<'_> = &get;
     let mut known: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
     let mut counts = Counts::new();
-    let one = |key: &[u8], value: &[u8]| -> Result<(), MetadataError> {
+    let one = |key: &[u8], value: &[u8]| -> Result<()> {
         // Damaged rows are not counted; `check` reports them.
         let (Some(ino), Ok(inode)) =
             (keys::number_in(key).map(Ino), decode::<InodeRecord>(key, value))
@@ -69,7 +66,7 @@ pub(crate) fn count(
 }
 
 /// Reads all quota limits from the directories' extended attributes.
-fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>, MetadataError> {
+fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>> {
     let mut all = BTreeMap::new();
     reader.scan(&[keys::XATTR], &[keys::XATTR + 1], &mut |key, value| {
         if keys::rest_of(key) == Some(XATTR)
@@ -108,7 +105,7 @@ component! {
 
 impl QuotaManager {
     /// Loads the quotas, and recounts them if a crash interrupted a count.
-    pub fn open_quotas(&self) -> Result<(), MetadataError> {
+    pub fn open_quotas(&self) -> Result<()> {
         let rows = self.db.engine.snapshot()?.below(&[keys::USAGE])?;
         let mut again = false;
         let mut found: HashMap<Ino, Quota> = HashMap::new();
@@ -141,7 +138,7 @@ impl QuotaManager {
 
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
-    pub fn recount_quotas(&self) -> Result<(), MetadataError> {
+    pub fn recount_quotas(&self) -> Result<()> {
         let _one = self.db.quotas.changing.lock();
         self.db.engine.admit()?;
         let _sequenced = self.db.commit_state.lock();
@@ -184,8 +181,8 @@ impl QuotaManager {
         ino: Ino,
         limits: QuotaLimits,
         now: Timestamp,
-        stage: &mut dyn FnMut() -> Result<(), MetadataError>,
-    ) -> Result<(), MetadataError> {
+        stage: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
         let _one = self.db.quotas.changing.lock();
         self.db.engine.admit()?;
         let snapshot = {
@@ -227,7 +224,7 @@ impl QuotaManager {
     }
 
     /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
-    fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<(), MetadataError> {
+    fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<()> {
         let counted = count(reader, &|at| at == ino)?.remove(&ino).unwrap_or_default();
         self.db.engine.admit()?;
         let _sequenced = self.db.commit_state.lock();
@@ -246,7 +243,7 @@ impl QuotaManager {
         Ok(())
     }
 
-    pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<(), MetadataError> {
+    pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<()> {
         let _one = self.db.quotas.changing.lock();
         self.db.engine.admit()?;
         let mut commit_state = self.db.commit_state.lock();
@@ -263,7 +260,7 @@ impl QuotaManager {
         ino: Ino,
         quota: Option<Quota>,
         now: Timestamp,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<()> {
         let mut begun = self.db.begin()?;
         let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
             let mut inode = tx.directory(ino)?;
@@ -328,7 +325,7 @@ impl QuotaManager {
 pub(crate) type UsageComparison = BTreeMap<Ino, (Option<UsageRecord>, Option<UsageRecord>)>;
 
 /// Counts usage and reads the stored rows from one snapshot, for `check`.
-pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison, MetadataError> {
+pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison> {
     let mut compared = UsageComparison::new();
     reader.each(&[keys::USAGE], |key, value| {
         if let Some(ino) = keys::number_in(key) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::ledger::{Getter, detached_directory_error, find_quota_chain, getter};
 use super::manage::QuotaManager;
 use super::records::QuotaUsage;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino};
@@ -13,7 +13,7 @@ use crate::types::{FileKind, Ino};
 impl QuotaManager {
     /// Records that uncommitted writes make a file `growth` bytes longer (or shorter) than its
     /// stored size. Set `forced` if the growth has already happened and cannot be refused.
-    pub fn stage_growth(&self, ino: Ino, growth: i64, forced: bool) -> Result<(), MetadataError> {
+    pub fn stage_growth(&self, ino: Ino, growth: i64, forced: bool) -> Result<()> {
         if !self.db.has_quotas() {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl QuotaManager {
     }
 
     /// Fails if, within one snapshot, the inode is linked below a directory that does not exist.
-    fn ensure_attached(&self, ino: Ino) -> Result<(), MetadataError> {
+    fn ensure_attached(&self, ino: Ino) -> Result<()> {
         let snapshot = self.db.engine.snapshot()?;
         let get = getter(snapshot.as_ref());
         let key = keys::inode(ino);
@@ -61,7 +61,7 @@ impl QuotaManager {
         Ok(())
     }
 
-    pub fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
+    pub fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         if !self.db.has_quotas() {
             return Ok(Vec::new());
         }
@@ -76,7 +76,7 @@ impl QuotaManager {
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
-    pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
+    pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         let mut all: Vec<QuotaUsage> =
             self.db.quotas.table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
         all.sort_by_key(|quota| quota.ino);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Checkpointer, POLL_INTERVAL};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
 use crate::replication::send::deadline::{LevelDeadline, Patience};
@@ -20,7 +20,7 @@ impl Checkpointer {
     /// # Errors
     /// Returns `Metadata` or `Io` if the local write fails, or `BelowLevel` if the level is not
     /// reached and the policy fails degraded writes.
-    pub fn acknowledge(self: &Arc<Self>, policy: &Policy) -> Result<WriteResult, ReplicationError> {
+    pub fn acknowledge(self: &Arc<Self>, policy: &Policy) -> Result<WriteResult> {
         self.acknowledge_with(policy, Patience::FromStart)
     }
 
@@ -28,7 +28,7 @@ impl Checkpointer {
         self: &Arc<Self>,
         policy: &Policy,
         patience: Patience,
-    ) -> Result<WriteResult, ReplicationError> {
+    ) -> Result<WriteResult> {
         match self.record(policy)? {
             Some(sequence) => self.bridge.block_on(self.reached_with(sequence, policy, patience)),
             None => Ok(WriteResult::TargetAchieved),
@@ -40,7 +40,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// Returns `Metadata` or `Io` if the local write fails.
-    pub fn record(&self, policy: &Policy) -> Result<Option<u64>, ReplicationError> {
+    pub fn record(&self, policy: &Policy) -> Result<Option<u64>> {
         self.namespace.engine().persist()?;
         self.registry.refuse_if_fenced()?;
         if policy.level == Level::LocalDurability || self.registry.is_empty() {
@@ -59,7 +59,7 @@ impl Checkpointer {
         self: &Arc<Self>,
         sequence: u64,
         policy: &Policy,
-    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         self.reached_with(sequence, policy, Patience::FromStart)
     }
 
@@ -68,7 +68,7 @@ impl Checkpointer {
         sequence: u64,
         policy: &Policy,
         patience: Patience,
-    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         let (this, policy) = (Arc::clone(self), policy.clone());
         async move {
             let mut deadline = LevelDeadline::new(patience, this.options.level_deadline);

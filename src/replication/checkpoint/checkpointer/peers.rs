@@ -8,7 +8,7 @@ use super::peer_state::Peer;
 use super::{Checkpointer, POLL_INTERVAL};
 use crate::backends::{Backend, Topic};
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::Result;
 use crate::replication::history::BackendNote;
 use crate::replication::journal::segments::SegmentId;
 use crate::replication::journal::streams::{Streams, Trim};
@@ -108,20 +108,11 @@ impl Checkpointer {
     }
 
     /// Deletes the segments that a backend's checkpoint has made obsolete.
-    pub(crate) fn trim_journal(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-    ) -> Result<(), ReplicationError> {
+    pub(crate) fn trim_journal(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         self.trim_for(self.held_by(id)).map_or(Ok(()), |trim| self.trim(id, source, trim))
     }
 
-    pub(super) fn trim(
-        &self,
-        id: &BackendId,
-        source: &Source<'_>,
-        trim: Trim,
-    ) -> Result<(), ReplicationError> {
+    pub(super) fn trim(&self, id: &BackendId, source: &Source<'_>, trim: Trim) -> Result<()> {
         let result = self.streams.trim(id, source, trim);
         self.registry.upkeep.note(id, Topic::Trimming, &result);
         result
@@ -129,7 +120,7 @@ impl Checkpointer {
 
     /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so
     /// they may hold an unknown history.
-    pub(super) fn await_other_backends(&self, used: &BackendId) -> Result<(), ReplicationError> {
+    pub(super) fn await_other_backends(&self, used: &BackendId) -> Result<()> {
         for id in self.backend_ids().iter().filter(|id| *id != used) {
             if self.registry.get(id).is_none() {
                 let note = BackendNote { unchecked: true, ..self.peer(id).note };
@@ -306,7 +297,7 @@ impl Checkpointer {
     }
 
     /// Returns whether a backend has every change to the tree, also those that nobody has synced.
-    pub(crate) fn has_every_change(&self, id: &BackendId) -> Result<bool, ReplicationError> {
+    pub(crate) fn has_every_change(&self, id: &BackendId) -> Result<bool> {
         // In this order, because a checkpoint records the last change before it clears the marks.
         if self.history().has_marked_changes(&self.namespace, None)? {
             return Ok(false);

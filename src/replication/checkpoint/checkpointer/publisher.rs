@@ -14,7 +14,7 @@ use crate::backends::{Backend, BackendSpec, Topic, kind_named};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::checkpoint::transfer::{Source, relist, upload, upload_missing};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
     BackendNote, Conflict, Head, Heads, Relation, Version, conflict_prefix, manifest_names,
     manifest_prefix,
@@ -90,11 +90,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Does the next piece of work; returns false if there was none.
-    fn step(
-        &mut self,
-        backend: &Arc<dyn Backend>,
-        opening: Opening,
-    ) -> Result<bool, ReplicationError> {
+    fn step(&mut self, backend: &Arc<dyn Backend>, opening: Opening) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let source = Source { backend, bridge: &checkpointer.bridge };
         let writable = checkpointer.registry.access() == BackendAccess::Write
@@ -106,12 +102,7 @@ impl<'c> Publisher<'c> {
         result
     }
 
-    fn work(
-        &mut self,
-        source: &Source<'_>,
-        opening: Opening,
-        writable: bool,
-    ) -> Result<bool, ReplicationError> {
+    fn work(&mut self, source: &Source<'_>, opening: Opening, writable: bool) -> Result<bool> {
         let (checkpointer, id) = (self.checkpointer, self.id);
         let session = &checkpointer.session;
         let idle = checkpointer.registry.activity().is_idle();
@@ -196,7 +187,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Checks the claim and answers pings.
-    fn check(&mut self, source: &Source<'_>) -> Result<(), ReplicationError> {
+    fn check(&mut self, source: &Source<'_>) -> Result<()> {
         let claims = Claims::read(source, &self.checkpointer.options.volume)?;
         if self.still_holds(&claims) {
             self.checkpointer.session.ownership.refresh(self.id, source, &claims)?;
@@ -206,7 +197,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Returns whether the claim is still held and the newest name is the one this session expects.
-    fn check_with_head(&mut self, source: &Source<'_>) -> Result<bool, ReplicationError> {
+    fn check_with_head(&mut self, source: &Source<'_>) -> Result<bool> {
         let volume = &self.checkpointer.options.volume;
         let (claims, names) =
             source.names_of_both(&claim_prefix(volume), &manifest_prefix(volume))?;
@@ -227,7 +218,7 @@ impl<'c> Publisher<'c> {
         held
     }
 
-    fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<(), ReplicationError> {
+    fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<()> {
         let (checkpointer, id) = (self.checkpointer, self.id);
         let (session, volume) = (&checkpointer.session, &checkpointer.options.volume);
         let mut note = BackendNote::load(&checkpointer.namespace, id)?;
@@ -303,11 +294,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Lists the journal. An owner also fences the other streams, and audits its own.
-    fn list_journal(
-        &self,
-        source: &Source<'_>,
-        writable: bool,
-    ) -> Result<Vec<Segment>, ReplicationError> {
+    fn list_journal(&self, source: &Source<'_>, writable: bool) -> Result<Vec<Segment>> {
         let (checkpointer, own) = (self.checkpointer, self.checkpointer.segment_id(0));
         if !writable {
             return segments::list(source, own.volume);
@@ -318,12 +305,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Returns a head with the journal records that follow it. An owner skips those that it knows.
-    fn tip(
-        &self,
-        source: &Source<'_>,
-        head: &Head,
-        journal: &[Segment],
-    ) -> Result<Head, ReplicationError> {
+    fn tip(&self, source: &Source<'_>, head: &Head, journal: &[Segment]) -> Result<Head> {
         let (checkpointer, stream) = (self.checkpointer, head.manifest.writer.stream());
         let sequence = segments::last_record(source, journal, stream)?;
         let last = Version { writer: stream.to_string(), sequence };
@@ -340,7 +322,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Records diverged heads as conflicts. Returns whether the backend's own head is a new one.
-    fn compare(&self, source: &Source<'_>, heads: &Heads) -> Result<bool, ReplicationError> {
+    fn compare(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let (history, sources) = (checkpointer.history(), std::slice::from_ref(source));
         let conflicts = &checkpointer.conflicts;
@@ -379,7 +361,7 @@ impl<'c> Publisher<'c> {
         Ok((owns || self.reconciled_at.is_none()) && conflicts.add(head, sources)?)
     }
 
-    fn distrust(&self, reason: &str) -> Result<(), ReplicationError> {
+    fn distrust(&self, reason: &str) -> Result<()> {
         let (checkpointer, id) = (self.checkpointer, self.id);
         let Some(record) = checkpointer.registry.distrust(id) else { return Ok(()) };
         checkpointer.namespace.set_backend_record(id, Some(&record))?;
@@ -390,7 +372,7 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    fn save(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<(), ReplicationError> {
+    fn save(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<()> {
         let checkpointer = self.checkpointer;
         let newest = self.heads.newest.as_ref().map(|head| head.manifest.as_ref());
         note.head = newest.map(Version::of);
@@ -403,7 +385,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Copies one conflict that the backend lacks; returns false if it has all of them.
-    fn preserve_conflicts(&mut self, source: &Source<'_>) -> Result<bool, ReplicationError> {
+    fn preserve_conflicts(&mut self, source: &Source<'_>) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let is_there = |conflict: &Conflict| {
             self.heads.conflicts.iter().any(|(_, head)| head.cid == conflict.head.cid)
@@ -430,12 +412,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Uploads the files after checkpoint `have`, then the manifest, then its name.
-    fn publish(
-        &mut self,
-        source: &Source<'_>,
-        head: Head,
-        have: u64,
-    ) -> Result<(), ReplicationError> {
+    fn publish(&mut self, source: &Source<'_>, head: Head, have: u64) -> Result<()> {
         let (checkpointer, id, backend) = (self.checkpointer, self.id, source.backend);
         let (ownership, manifest) = (&checkpointer.session.ownership, Arc::clone(&head.manifest));
         let newest = self.heads.names.last().copied().unwrap_or((0, cid::of_nothing()));
@@ -492,7 +469,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Removes old manifest names, and conflicts that `published` has resolved or superseded.
-    fn trim(&mut self, source: &Source<'_>, published: &Manifest) -> Result<(), ReplicationError> {
+    fn trim(&mut self, source: &Source<'_>, published: &Manifest) -> Result<()> {
         let batch = if charges_per_write(source) { PAID_DELETIONS } else { 1 };
         while self.heads.names.len() >= KEPT_NAMES + batch {
             let old: Vec<(u64, Cid)> = self.heads.names.drain(..batch).collect();

@@ -7,7 +7,7 @@ use super::Checkpointer;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::replication::checkpoint::remote_check::{has_files, read_back};
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::Head;
 use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::types::BackendId;
@@ -25,7 +25,7 @@ impl Checkpointer {
     /// # Errors
     /// Returns `Backend` if the backend does not respond, or if re-uploaded blocks are still
     /// damaged.
-    pub fn prove(&self, id: &BackendId) -> Result<u64, ReplicationError> {
+    pub fn prove(&self, id: &BackendId) -> Result<u64> {
         let mut mended = 0;
         for _ in 0..ROUNDS {
             self.wait_until_complete(id)?;
@@ -48,15 +48,11 @@ impl Checkpointer {
     }
 
     /// Returns whether a backend has the files of `head`, without reading them.
-    pub(crate) fn has_files_of(
-        &self,
-        head: &Head,
-        backend: &Arc<dyn Backend>,
-    ) -> Result<bool, ReplicationError> {
+    pub(crate) fn has_files_of(&self, head: &Head, backend: &Arc<dyn Backend>) -> Result<bool> {
         has_files(&Source { backend, bridge: &self.bridge }, &head.manifest, &head.cid)
     }
 
-    fn wait_until_complete(&self, id: &BackendId) -> Result<(), ReplicationError> {
+    fn wait_until_complete(&self, id: &BackendId) -> Result<()> {
         let mut deadline =
             LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline);
         while !self.is_complete_at(id) {

@@ -13,7 +13,7 @@ use crate::metadata::checkpoint::{
 use crate::metadata::{MarkToken, Note};
 use crate::replication::checkpoint::delta_merge::EarlierDeltas;
 use crate::replication::checkpoint::local_manifests::{entry, remove_before, remove_merged};
-use crate::replication::error::ReplicationError;
+use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::Version;
 use crate::replication::policy::Policy;
 use crate::runtime::failpoint;
@@ -29,7 +29,7 @@ fn sync_dir(dir: &Path) -> std::io::Result<()> {
 
 impl Checkpointer {
     /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
-    pub(super) fn has_changes(&self) -> Result<bool, ReplicationError> {
+    pub(super) fn has_changes(&self) -> Result<bool> {
         let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
         Ok(self.namespace.chains.journal_position() > newest || self.namespace.has_marks()?)
     }
@@ -55,7 +55,7 @@ impl Checkpointer {
         sequence: u64,
         since: Option<&MarkToken>,
         earlier: MergedDeltas,
-    ) -> Result<(MarkToken, FileEntry), ReplicationError> {
+    ) -> Result<(MarkToken, FileEntry)> {
         let path = self.options.dir.join(format!("delta-{sequence:012}.parquet"));
         let mut writer = DeltaWriter::create(path, sequence)?;
         let token = earlier.write_with(&mut writer, |push| match since {
@@ -68,10 +68,7 @@ impl Checkpointer {
     }
 
     /// Writes a base, and a delta with the changes that were made meanwhile.
-    fn write_base(
-        &self,
-        sequence: u64,
-    ) -> Result<(MarkToken, BaseEntry, Vec<FileEntry>), ReplicationError> {
+    fn write_base(&self, sequence: u64) -> Result<(MarkToken, BaseEntry, Vec<FileEntry>)> {
         let folder = self.options.dir.join(format!("base-{sequence:012}"));
         fs::create_dir_all(&folder)?;
         sync_dir(&self.options.dir)?;
@@ -90,7 +87,7 @@ impl Checkpointer {
     }
 
     /// Adds the next manifest to the stored history, and returns its version vector.
-    fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>, ReplicationError> {
+    fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>> {
         let vector = {
             let mut state = self.state.lock();
             let heads = state.peers.values().filter_map(|peer| peer.note.head.as_ref());
@@ -111,7 +108,7 @@ impl Checkpointer {
         base: bool,
         sequence: u64,
         (policy, policies): (Policy, BTreeMap<String, String>),
-    ) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
+    ) -> Result<Option<(Manifest, Cid)>> {
         if !base && !self.has_changes()? {
             return Ok(None);
         }

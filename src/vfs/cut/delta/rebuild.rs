@@ -12,7 +12,7 @@ use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, TreeView, Versi
 use crate::store::{BaseReader, RetainedBlocks};
 use crate::types::{Cid, Ino};
 use crate::vfs::cut::record_below;
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::write::content_builder::Rebuild;
 
 /// Tells a rebuild that its caller no longer waits.
@@ -37,7 +37,7 @@ struct Chain<'c> {
 }
 
 impl Chain<'_> {
-    fn read(&self, delta: usize, offset: u64, len: u64) -> Result<Vec<u8>, VfsError> {
+    fn read(&self, delta: usize, offset: u64, len: u64) -> Result<Vec<u8>> {
         if (self.is_cancelled)() {
             return Err(Errno::INTR.into());
         }
@@ -50,7 +50,7 @@ impl Chain<'_> {
         Ok(bytes)
     }
 
-    fn index(&self, delta: usize) -> Result<Index, VfsError> {
+    fn index(&self, delta: usize) -> Result<Index> {
         let end = self.steps[delta].data_size.saturating_sub(TRAILER_LEN as u64);
         let mut trailer = [0; TRAILER_LEN];
         trailer.copy_from_slice(&self.read(delta, end, TRAILER_LEN as u64)?);
@@ -60,7 +60,7 @@ impl Chain<'_> {
     }
 
     /// Returns how the version differs from the base, and the edits of each changed leaf.
-    fn changes(&self) -> Result<(Changed, BTreeMap<u64, Vec<StoredEdit>>), VfsError> {
+    fn changes(&self) -> Result<(Changed, BTreeMap<u64, Vec<StoredEdit>>)> {
         let mut changes = Changed::default();
         let mut edits: BTreeMap<u64, Vec<StoredEdit>> = BTreeMap::new();
         for delta in 0..self.steps.len() {
@@ -79,11 +79,7 @@ impl Chain<'_> {
     }
 
     /// Stores the missing blocks of the version `record`.
-    fn rebuild(
-        &self,
-        ino: Ino,
-        record: &InodeRecord,
-    ) -> Result<(ContentCommit, RetainedBlocks), VfsError> {
+    fn rebuild(&self, ino: Ino, record: &InodeRecord) -> Result<(ContentCommit, RetainedBlocks)> {
         let deltas = self.deltas;
         let Some(&VersionDelta { base, base_size, .. }) = self.steps.first() else {
             return Err(invalid(damaged("is missing")));
@@ -126,7 +122,7 @@ impl Chain<'_> {
 
 impl Deltas {
     /// Returns the content of a file that is shown below `.restore-points`.
-    fn browsed_content(&self, ino: Ino) -> Result<Option<(Cid, InodeRecord)>, VfsError> {
+    fn browsed_content(&self, ino: Ino) -> Result<Option<(Cid, InodeRecord)>> {
         let record = ino.is_in_restore_points().then(|| self.inodes.record(ino)).transpose()?;
         Ok(record.and_then(|record| Some((record.content?, record))))
     }
@@ -142,7 +138,7 @@ impl Deltas {
         &self,
         ino: Ino,
         is_cancelled: IsCancelled<'_>,
-    ) -> Result<Option<RetainedBlocks>, VfsError> {
+    ) -> Result<Option<RetainedBlocks>> {
         let Some((root, record)) = self.browsed_content(ino)? else { return Ok(None) };
         let Some(deltas) = self.namespace.points.deltas_to_rebuild(&root)? else { return Ok(None) };
         let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
@@ -156,7 +152,7 @@ impl Deltas {
         view: &TreeView<'_>,
         top: Ino,
         is_cancelled: IsCancelled<'_>,
-    ) -> Result<Vec<ContentCommit>, VfsError> {
+    ) -> Result<Vec<ContentCommit>> {
         let mut commits = Vec::new();
         for (root, delta) in self.namespace.points.version_deltas()? {
             let ino = top.point_slot().map_or(delta.ino, |slot| delta.ino.in_point(slot));
@@ -177,7 +173,7 @@ impl Deltas {
         view: &TreeView<'_>,
         top: Ino,
         is_cancelled: IsCancelled<'_>,
-    ) -> Result<(), VfsError> {
+    ) -> Result<()> {
         for mut commit in self.rebuild_below(view, top, is_cancelled)? {
             let Some(cid) = commit.root else { continue };
             if self.store.budget().is_none() && !commit.record.is_here() {

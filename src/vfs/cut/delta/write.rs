@@ -6,7 +6,7 @@ use crate::content::Changed;
 use crate::metadata::{ContentCommit, InodeRecord, MAX_DELTA_CHAIN, VersionDelta};
 use crate::vfs::cut::seal::SealedEdit;
 use crate::vfs::cut::state::{ChainTip, ChainTips};
-use crate::vfs::error::VfsError;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::journal::patch::is_costly_to_upload;
 use crate::vfs::write::content_builder::Rebuild;
 
@@ -34,7 +34,7 @@ impl<'v> DeltaWriter<'v> {
 
     /// Stores a delta for a sealed file, unless its leaves are worth uploading. Returns whether the
     /// point can do without them.
-    pub fn add(&mut self, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool, VfsError> {
+    pub fn add(&mut self, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {
         let deltas = self.deltas;
         let Some(root) = commit.root else { return Ok(false) };
         if self.tips.len() >= MAX_FILES || !is_worth_a_delta(deltas, commit, edit)? {
@@ -80,18 +80,14 @@ impl<'v> DeltaWriter<'v> {
 }
 
 /// A delta cannot say that a leaf is no longer changed, as after a truncation.
-fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bool, VfsError> {
+fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bool> {
     Ok(tip.base == edit.base.content
         && tip.length < MAX_DELTA_CHAIN
         && tip.leaves.keys().all(|index| edit.changes.leaves.contains_key(index))
         && deltas.namespace.points.deltas_to_rebuild(&tip.root)?.is_some())
 }
 
-fn is_worth_a_delta(
-    deltas: &Deltas,
-    commit: &ContentCommit,
-    edit: &SealedEdit,
-) -> Result<bool, VfsError> {
+fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {
     let leaf_bytes: u64 = edit.changes.leaves.values().map(|link| link.size).sum();
     let pending = deltas.nodes.get(commit.ino).and_then(|node| node.pending.get());
     let is_costly = pending.is_some_and(|changes| is_costly_to_upload(leaf_bytes, changes.written));
@@ -112,7 +108,7 @@ fn store_delta(
     commit: &ContentCommit,
     edit: &SealedEdit,
     previous: Option<&ChainTip>,
-) -> Result<ContentCommit, VfsError> {
+) -> Result<ContentCommit> {
     let mut content = NewContent { deltas, buffer: Vec::new(), stored: Changed::default() };
     let mut leaves = Vec::new();
     for (index, link) in &edit.changes.leaves {
@@ -146,7 +142,7 @@ struct NewContent<'v> {
 }
 
 impl NewContent<'_> {
-    fn store_leaves(&mut self, is_end: bool) -> Result<(), VfsError> {
+    fn store_leaves(&mut self, is_end: bool) -> Result<()> {
         let leaf_size = self.deltas.options.profile.chunk_size as usize;
         while self.buffer.len() >= if is_end { 1 } else { leaf_size } {
             let rest = self.buffer.split_off(leaf_size.min(self.buffer.len()));

@@ -20,7 +20,7 @@ pub(super) use self::renewal::Renewal;
 pub(super) use self::transport::{Lock, LockingTransport};
 use self::transport::{SCRATCH, in_time, retain_until, unsent};
 use super::LOCK_PERIODS;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::kinds::object::error::{explain, status_of};
 
 /// The object that records the last complete renewal.
@@ -79,10 +79,7 @@ impl Renewed {
 }
 
 /// Returns the record of the last renewal, if the store has a plausible one.
-pub(super) async fn read_record(
-    operator: &Operator,
-    location: &str,
-) -> Result<Option<Renewed>, BackendError> {
+pub(super) async fn read_record(operator: &Operator, location: &str) -> Result<Option<Renewed>> {
     use opendal::ErrorKind::{NotFound, PermissionDenied};
     let record = match in_time(operator.read(LAST_RENEWAL)).await {
         Ok(text) => serde_json::from_slice::<Renewed>(&text.to_vec()).ok(),
@@ -115,7 +112,7 @@ impl ObjectLock {
     ///
     /// # Errors
     /// `Invalid` if the store rejects a locked upload, and `Unsupported` if the lock does not hold.
-    pub async fn test(&self) -> Result<(), BackendError> {
+    pub async fn test(&self) -> Result<()> {
         let key = format!("{SCRATCH}lock-test-{}", Uuid::new_v4());
         let fail = |error| explain(&self.location, "test Object Lock in", error);
         let until = at(now_s()) + CLOCK_SKEW + Duration::from_mins(4);
@@ -169,24 +166,24 @@ impl ObjectLock {
         }
     }
 
-    async fn last_renewal(&self) -> Result<Option<Renewed>, BackendError> {
+    async fn last_renewal(&self) -> Result<Option<Renewed>> {
         let last = read_record(&self.operator, &self.location).await?;
         Ok(last.filter(|last| last.period == self.transport.lock.period.as_secs()))
     }
 
     /// Deletes the record of the last renewal, so that a URL without `lock=` locks nothing.
-    pub async fn forget(&self) -> Result<(), BackendError> {
+    pub async fn forget(&self) -> Result<()> {
         let deleted = in_time(self.operator.delete(LAST_RENEWAL)).await;
         deleted.map_err(|error| explain(&self.location, "end the renewals in", error))
     }
 
     /// Tests the store, and renews the locks: all of them if that is due, and otherwise those of the
     /// objects that are newer than the last call.
-    pub async fn renew(&self) -> Result<Renewed, BackendError> {
+    pub async fn renew(&self) -> Result<Renewed> {
         self.renew_after(self.last_renewal().await?).await
     }
 
-    async fn renew_after(&self, last: Option<Renewed>) -> Result<Renewed, BackendError> {
+    async fn renew_after(&self, last: Option<Renewed>) -> Result<Renewed> {
         self.test().await?;
         let (now, period) = (now_s(), self.transport.lock.period.as_secs());
         let mut this = Renewed {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::encoding::PackEncryption;
 use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{ErrorKind, Result};
 use crate::backends::layout::pack::backend::PackBackend;
 use crate::backends::layout::pack::compact::STEP_TIME;
 use crate::backends::layout::pack::name::now;
@@ -30,7 +30,7 @@ impl PackBackend {
     pub(in crate::backends::layout::pack) async fn compact_encrypted(
         &self,
         encryption: &dyn PackEncryption,
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool> {
         if self.inner.compact().await? {
             return Ok(true);
         }
@@ -62,7 +62,7 @@ impl PackBackend {
     }
 
     /// Moves blocks that are stored as separate objects into packs.
-    async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<Unpacked, BackendError> {
+    async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<Unpacked> {
         let (start, mut from, mut left) = (Instant::now(), None::<String>, Unpacked::None);
         loop {
             let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
@@ -90,11 +90,7 @@ impl PackBackend {
     }
 
     /// Returns the number of blocks that were moved.
-    async fn move_to_pack(
-        &self,
-        plain: &dyn Backend,
-        batch: &[(Cid, u64)],
-    ) -> Result<usize, BackendError> {
+    async fn move_to_pack(&self, plain: &dyn Backend, batch: &[(Cid, u64)]) -> Result<usize> {
         let read = |cid: Cid| async move { (cid, plain.get(&cid, None).await) };
         let reads: Vec<_> = batch.iter().map(|(cid, _)| read(*cid)).collect();
         let (mut reads, mut blocks) = (stream::iter(reads).buffered(CONCURRENT_READS), Vec::new());

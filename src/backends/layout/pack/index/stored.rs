@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 
 use super::export::{Membership, PackCount};
 use super::object::{self, PackRows};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{ErrorKind, Result};
 use crate::backends::layout::pack::backend::{PackBackend, local};
 use crate::backends::layout::pack::format::PackFormat;
 use crate::backends::layout::pack::head::{Head, IndexObject};
@@ -73,10 +73,7 @@ impl Plan {
 
 impl PackBackend {
     /// Returns an object's packs, or `None` if it is missing or damaged.
-    async fn read_index_object(
-        &self,
-        stored: &IndexObject,
-    ) -> Result<Option<Vec<PackRows>>, BackendError> {
+    async fn read_index_object(&self, stored: &IndexObject) -> Result<Option<Vec<PackRows>>> {
         let decoded = match self.download(&stored.name, stored.bytes).await {
             Ok(Some((bytes, label))) => (label.rows.first())
                 .and_then(|row| PackFormat::Car.block(&bytes, 0, row))
@@ -103,7 +100,7 @@ impl PackBackend {
         &self,
         head: &Head,
         unknown: &[(Arc<str>, u64)],
-    ) -> Result<(), BackendError> {
+    ) -> Result<()> {
         if unknown.len() < MIN_UNKNOWN_PACKS {
             return Ok(());
         }
@@ -133,9 +130,7 @@ impl PackBackend {
     }
 
     /// Takes one step towards a stored index that has every pack. Returns false if none was needed.
-    pub(in crate::backends::layout::pack) async fn store_index(
-        &self,
-    ) -> Result<bool, BackendError> {
+    pub(in crate::backends::layout::pack) async fn store_index(&self) -> Result<bool> {
         let known = self.refresh_head().await?;
         let membership = self.index.membership();
         // Another machine may have written an object for packs that were indexed from their labels.
@@ -165,11 +160,7 @@ impl PackBackend {
         Ok(true)
     }
 
-    async fn add_index_object(
-        &self,
-        packs: &[PackRows],
-        replaced: &[String],
-    ) -> Result<(), BackendError> {
+    async fn add_index_object(&self, packs: &[PackRows], replaced: &[String]) -> Result<()> {
         let block = object::encode(packs);
         let cid = block.cid.to_string();
         let (name, sealed) = self.seal(PackFormat::Car, vec![block]).await?;
