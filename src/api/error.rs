@@ -197,6 +197,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn hint_does_not_turn_a_client_error_into_a_server_error() {
+        let error = PathError::ReadOnly.at("heal on a follower").with_hint("run it elsewhere");
+        assert_eq!(Problem::from(Failure::from(error.clone())).status, 409);
+        assert_eq!(Problem::from(error).status, 409);
+    }
+
+    #[test]
     fn problem_codes_are_unique_and_have_hints() {
         let mut names: Vec<&str> = ProblemCode::ALL.iter().map(|code| code.as_str()).collect();
         names.sort_unstable();

@@ -257,3 +257,61 @@ impl Service for Adapted {
         Err(unsupported())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::TryStreamExt;
+
+    use super::*;
+
+    /// 100 folders with two objects each, listed one folder at a time. Counts the listings.
+    #[derive(Default)]
+    struct Shards(AtomicUsize);
+
+    #[async_trait]
+    impl Objects for Shards {
+        async fn length(&self, _: &str) -> Result<Option<u64>, BackendError> {
+            unreachable!()
+        }
+
+        async fn read(
+            &self,
+            _: &str,
+            _: Option<Range<u64>>,
+        ) -> Result<Option<Bytes>, BackendError> {
+            unreachable!()
+        }
+
+        async fn write(&self, _: &str, _: Bytes) -> Result<(), BackendError> {
+            unreachable!()
+        }
+
+        async fn delete(&self, _: &str) -> Result<(), BackendError> {
+            unreachable!()
+        }
+
+        async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(match folder {
+                "top/" => (0..100).rev().map(|n| (format!("top/{n:02}/"), 0)).collect(),
+                _ => vec![(format!("{folder}b"), 1), (format!("{folder}a"), 1)],
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn subfolders_are_listed_in_order_and_on_demand() {
+        let shards = Arc::new(Shards::default());
+        let operator = Operator::new(Adapter(Some(Arc::clone(&shards) as _))).unwrap();
+        let mut lister = operator.lister_with("top/").recursive(true).await.unwrap();
+        let mut keys = vec![lister.try_next().await.unwrap().unwrap().path().to_owned()];
+        assert_eq!(shards.0.load(Ordering::Relaxed), 1 + CONCURRENCY);
+        while let Some(entry) = lister.try_next().await.unwrap() {
+            keys.push(entry.path().to_owned());
+        }
+        let expected = (0..100).flat_map(|n| ["a", "b"].map(|name| format!("top/{n:02}/{name}")));
+        assert_eq!(keys, expected.collect::<Vec<_>>());
+    }
+}
