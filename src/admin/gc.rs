@@ -79,7 +79,8 @@ pub(crate) fn gc(
             Ok(pass) => locations.push(pass),
             Err(error) if ids.len() == 1 => return Err(error),
             Err(error) => {
-                locations.push(GcPass::Failed { backend: id.to_string(), error: error.to_string() })
+                locations
+                    .push(GcPass::Failed { backend: id.to_string(), error: error.to_string() });
             }
         }
     }

@@ -12,7 +12,6 @@ use crate::metadata::{CopyState, EventKind, NewNode};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::EventFiles;
 use crate::store::IndexChange;
-use crate::types::error::Error;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::OpenOptions;
 use crate::volume::Volume;
@@ -357,8 +356,7 @@ fn long_running_work_blocks_gc() {
 fn fsck_restores_damaged_event_file_from_backend() {
     let world = World::new(&["a"], "min=1,target=2");
     let volume = world.open();
-    let check =
-        |repair| fsck(&volume, &Fsck { repair, deep: false }, &mut |_| {}).map_err(Error::from);
+    let check = |repair| fsck(&volume, &Fsck { repair, deep: false }, &mut |_| {});
     volume.events.emit(EventKind::PolicySet, "volume", "target=2");
     volume.events.flush();
     assert!(volume.log.seal().unwrap());

@@ -17,7 +17,7 @@ use crate::protocol::auth::Access;
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::request::{decode, encode};
 use crate::replication::Patience;
-use crate::types::error::{Error, ErrorCode, Failure, Result, busy, failed, not_found, usage};
+use crate::types::error::{ErrorCode, Failure, Result, busy, failed, not_found, usage};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use crate::volume::Volume;
@@ -199,7 +199,7 @@ impl Upload for ArchiveUpload {
         import(&volume, &path, (file, Unpacking::Files), &mut |_| {}).map_err(|failure| {
             match failure.code {
                 // The damage is in the client's archive, not in the volume.
-                ErrorCode::Damaged => Error::from_source(ErrorCode::Usage, failure),
+                ErrorCode::Damaged => usage(failure),
                 _ => failure,
             }
         })?;

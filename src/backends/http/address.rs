@@ -9,7 +9,7 @@ use super::client;
 use super::error::ErrorHints;
 use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Result, usage};
 
 /// Describes the credentials that `auth=` must supply.
 pub(crate) const AUTH_HELP: &str = "`bearer:TOKEN` or `basic:USER:PASSWORD`";
@@ -76,11 +76,10 @@ impl Address {
             Some(Host::Domain(name)) if !name.is_empty() => name.to_ascii_lowercase(),
             Some(Host::Ipv4(ip)) => ip.to_string(),
             Some(Host::Ipv6(ip)) => format!("[{ip}]"),
-            _ => return Err(Error::from_source(ErrorCode::Usage, scheme.usage)),
+            _ => return Err(usage(scheme.usage)),
         };
-        let folder = folder(url.path().trim_matches('/')).map_err(|why| {
-            Error::from_source(ErrorCode::Usage, format!("the folder after the port {why}"))
-        })?;
+        let folder = folder(url.path().trim_matches('/'))
+            .map_err(|why| usage(format!("the folder after the port {why}")))?;
         let port = url.port().unwrap_or(if tls { TLS_PORT } else { scheme.port });
         let (root, auth, ca) = (None, None, None);
         Ok(Self { scheme, tls, host, port, root, folder, auth, ca, durable: false })
@@ -99,9 +98,9 @@ impl Address {
 
     /// Parses the value of the setting `key`, which names a further service of a backend.
     pub(crate) fn of_setting(scheme: &'static Scheme, key: &str, value: &str) -> Result<Self> {
-        let url = scheme.bare_url(value).ok_or_else(|| {
-            Error::from_source(ErrorCode::Usage, format!("{key}={value}: {}", scheme.usage))
-        })?;
+        let url = scheme
+            .bare_url(value)
+            .ok_or_else(|| usage(format!("{key}={value}: {}", scheme.usage)))?;
         Self::with_root(scheme, &url)
     }
 
@@ -116,10 +115,7 @@ impl Address {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "durable" => flag(key, value).map(|yes| self.durable = yes),
-            "ca" if !self.tls => Err(Error::from_source(
-                ErrorCode::Usage,
-                format!("ca= requires {}://", self.scheme.tls),
-            )),
+            "ca" if !self.tls => Err(usage(format!("ca= requires {}://", self.scheme.tls))),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
         })
@@ -217,10 +213,9 @@ impl Address {
 pub(crate) fn folder(text: &str) -> Result<String> {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     if text.len() > FOLDER_MAX || !text.bytes().all(plain) {
-        return Err(Error::from_source(
-            ErrorCode::Usage,
-            format!("must have at most {FOLDER_MAX} characters of a-z, 0-9, `-`, `_`, `.`"),
-        ));
+        return Err(usage(format!(
+            "must have at most {FOLDER_MAX} characters of a-z, 0-9, `-`, `_`, `.`"
+        )));
     }
     Ok(text.to_owned())
 }

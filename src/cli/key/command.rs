@@ -351,9 +351,7 @@ impl KeyCommand<'_> {
             }
         }
         match refusal {
-            Some((id, failure)) => {
-                Err(Error::new(failure.code, format!("backend \"{id}\": {}", failure)))
-            }
+            Some((id, failure)) => Err(failure.after(&format!("backend \"{id}\""))),
             None if unlocked => {
                 self.output.note("a mount uses the keys at its next probe, or after `cairn heal`");
                 self.print(

@@ -136,7 +136,7 @@ impl Entries {
             // terminates.
             match target.map(|existing| existing.cookie).or(same.then_some(source.cookie)) {
                 Some(cookie) => {
-                    add_entry_at(tx, to.0, &mut new, to.1, DentryRecord { cookie, ..source }, now)
+                    add_entry_at(tx, to.0, &mut new, to.1, DentryRecord { cookie, ..source }, now);
                 }
                 None => add_entry(tx, to.0, &mut new, to.1, source.ino, source.kind, now),
             }

@@ -16,7 +16,7 @@ use crate::backends::kinds::kubo::KUBO;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 
 /// URL scheme and defaults of the cluster's REST API.
@@ -133,18 +133,12 @@ impl ClusterSettings {
 fn kubos(value: &str) -> Result<Vec<Address>> {
     let one = |text| {
         Address::of_server(&KUBO, text)?.ok_or_else(|| {
-            Error::from_source(
-                ErrorCode::Usage,
-                format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list"),
-            )
+            usage(format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list"))
         })
     };
     let all = value.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
     if all.len() > KUBOS_MAX {
-        return Err(Error::from_source(
-            ErrorCode::Usage,
-            format!("kubo= accepts at most {KUBOS_MAX} nodes"),
-        ));
+        return Err(usage(format!("kubo= accepts at most {KUBOS_MAX} nodes")));
     }
     Ok(all)
 }
@@ -152,10 +146,7 @@ fn kubos(value: &str) -> Result<Vec<Address>> {
 fn copies(key: &str, value: &str) -> Result<i64> {
     let number = value.parse::<i64>().ok();
     number.filter(|n| *n == -1 || (1..=COPIES_MAX).contains(n)).ok_or_else(|| {
-        Error::from_source(
-            ErrorCode::Usage,
-            format!("{key}={value}: write a number of peers, or -1 for every one of them"),
-        )
+        usage(format!("{key}={value}: write a number of peers, or -1 for every one of them"))
     })
 }
 
@@ -165,10 +156,7 @@ fn peers(value: &str) -> Result<Vec<String>> {
     if value.split(',').all(is_id) {
         return Ok(value.split(',').map(str::to_owned).collect());
     }
-    Err(Error::from_source(
-        ErrorCode::Usage,
-        format!("allocations={value}: write a comma-separated list of cluster peer ids"),
-    ))
+    Err(usage(format!("allocations={value}: write a comma-separated list of cluster peer ids")))
 }
 
 fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
@@ -180,23 +168,17 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
         (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
     };
     value.split(',').map(one).collect::<Option<_>>().ok_or_else(|| {
-        Error::from_source(
-            ErrorCode::Usage,
-            format!(
-                "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
+        usage(format!(
+            "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
              with cairn"
-            ),
-        )
+        ))
     })
 }
 
 fn expiry(value: &str) -> Result<Duration> {
     let time = parse_duration(value).ok();
     time.filter(|time| *time >= Duration::from_mins(1)).ok_or_else(|| {
-        Error::from_source(
-            ErrorCode::Usage,
-            format!("expire_in={value}: write a duration of at least 1m, such as 30d"),
-        )
+        usage(format!("expire_in={value}: write a duration of at least 1m, such as 30d"))
     })
 }
 
@@ -206,7 +188,7 @@ impl BackendConfig for ClusterSettings {
             "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| Error::from_source(ErrorCode::Usage, format!("kubo_{why}"))),
+                .map_err(|why| usage(format!("kubo_{why}"))),
             "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),
             "replication_max" => copies(key, value).map(|n| self.replication_max = Some(n)),
             "allocations" => peers(value).map(|peers| self.allocations = peers),
@@ -215,10 +197,7 @@ impl BackendConfig for ClusterSettings {
                     self.peer = Some(peer.clone());
                     Ok(())
                 }
-                _ => Err(Error::from_source(
-                    ErrorCode::Usage,
-                    format!("peer={value}: write the id of one cluster peer"),
-                )),
+                _ => Err(usage(format!("peer={value}: write the id of one cluster peer"))),
             },
             "metadata" => pairs(value).map(|pairs| self.metadata = pairs),
             "expire_in" => expiry(value).map(|time| self.expire_in = Some(time)),

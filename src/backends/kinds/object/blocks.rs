@@ -292,7 +292,8 @@ impl Bucket {
             return Err(check::invalid_cursor(text));
         }
         let mut page = ListPage::default();
-        let mut listing = self.after(BLOCKS, from.map(key_of), limit).await.map_err(fail)?;
+        let listing = self.paused.after(&self.store.blocks, BLOCKS, from.map(key_of), limit);
+        let mut listing = listing.await.map_err(fail)?;
         while let Some(entry) = listing.next().await.map_err(fail)? {
             let key = entry.path();
             let text = key.rsplit('/').next().unwrap_or_default();

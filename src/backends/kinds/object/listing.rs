@@ -7,10 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use opendal::options::ListOptions;
-use opendal::{Entry, Lister};
+use opendal::{Entry, Lister, Operator};
 use parking_lot::Mutex;
-
-use super::bucket::Bucket;
 
 /// Maximum number of objects requested from the store per page.
 const STORE_PAGE: usize = 1000;
@@ -66,18 +64,18 @@ impl Listing<'_> {
     }
 }
 
-impl Bucket {
+impl PausedListings {
     /// Lists the objects under `folder` whose keys sort after `key`, fetching about `page` per
     /// request.
     pub(crate) async fn after(
         &self,
+        operator: &Operator,
         folder: &str,
         key: Option<String>,
         page: usize,
     ) -> Result<Listing<'_>, opendal::Error> {
-        let operator = &self.store.blocks;
         let can_start = operator.info().capability().list_with_start_after;
-        let paused = (!can_start).then_some(&self.paused);
+        let paused = (!can_start).then_some(self);
         if let Some((paused, key)) = paused.zip(key.as_deref())
             && let Some(lister) = paused.take(key)
         {

@@ -92,7 +92,8 @@ impl PackStore for Packs {
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let fail = |error| self.0.fail("list the packs of", error);
         let start = Some(format!("{PACKS}{after}"));
-        let mut listing = self.0.after(PACKS, start, limit).await.map_err(fail)?;
+        let listing = self.0.paused.after(&self.0.store.blocks, PACKS, start, limit);
+        let mut listing = listing.await.map_err(fail)?;
         let mut page = Vec::new();
         while let Some(entry) = listing.next().await.map_err(fail)? {
             let name = entry.path().strip_prefix(PACKS).unwrap_or_default();

@@ -1,6 +1,5 @@
 //! [`PinataAccount`]: stores bundles and names as files of a Pinata account.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -10,24 +9,17 @@ use reqwest::header::ACCEPT;
 
 use super::api::{File, FileKind};
 use super::error::is_refused;
-use super::settings::PinataSettings;
 use super::upload::{UnfinishedUploads, Upload};
 use crate::backends::backend::{Capabilities, Layout};
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::car::archive;
 use crate::backends::ipfs::holder::{Holders, NamePin};
 use crate::backends::ipfs::listing::NameStore;
 use crate::backends::kinds::peer::wire::RAW;
-use crate::backends::layout::bundle::{
-    Account, Bundle, BundleBackend, Dead, Entry, EntryPage, LABEL,
-};
+use crate::backends::layout::bundle::{Account, Bundle, Dead, Entry, EntryPage, LABEL};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
-
-/// Timeout for the initial credential check.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long the gateway may reject a new archive before it is assumed to belong to another account.
 const GATEWAY_GRACE: Duration = Duration::from_secs(15);
@@ -40,48 +32,14 @@ pub(crate) struct PinataAccount {
     pub(super) holders: Holders,
     pub(super) folder: String,
     pub(super) shown: String,
-    domain: String,
-    options: PlaceOptions,
+    pub(super) domain: String,
+    pub(super) options: PlaceOptions,
     pub(super) unended: UnfinishedUploads,
 }
 
-async fn handshake(rpc: &Rpc) -> Result<()> {
+pub(super) async fn handshake(rpc: &Rpc) -> Result<()> {
     let response = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
     response.json::<serde_json::Value>().await.map(drop)
-}
-
-/// Opens the backend: reads the secrets and checks that Pinata accepts them. Blocks the calling
-/// thread. The bundle index is cached in `dir`.
-///
-/// # Errors
-/// - `Unavailable` if Pinata does not respond.
-/// - `Denied` if the credentials are rejected or a secret cannot be read.
-/// - `Invalid` for bad settings.
-pub(crate) fn open(
-    settings: &PinataSettings,
-    options: PlaceOptions,
-    dir: Option<&Path>,
-) -> Result<BundleBackend<PinataAccount>> {
-    let address = settings.api();
-    let api = Rpc::new(&address)?;
-    let again = api.with_new_client(&address)?;
-    client::block_on_open(
-        api.at(),
-        HANDSHAKE_TIMEOUT,
-        move || async move { handshake(&again).await },
-    )?;
-    let account = PinataAccount {
-        uploads: Rpc::new(&settings.uploads())?,
-        gateway: Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?,
-        holders: Holders::at_account(&settings.folder),
-        folder: settings.folder.clone(),
-        shown: settings.shown(),
-        domain: options.domain_or(&settings.failure_domain()),
-        options,
-        unended: UnfinishedUploads::default(),
-        api,
-    };
-    BundleBackend::new(account, dir)
 }
 
 impl PinataAccount {

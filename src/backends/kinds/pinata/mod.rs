@@ -13,5 +13,6 @@ mod account;
 mod api;
 pub(crate) mod descriptor;
 mod error;
+mod open;
 mod settings;
 mod upload;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::account;
 use super::error::{API_HINTS, GATEWAY_HINTS, UPLOAD_HINTS};
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
@@ -13,7 +12,7 @@ use crate::backends::http::client;
 use crate::backends::http::error::ErrorHints;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::runtime::SecretSource;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Result, usage};
 
 /// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the JWT of an API key";
@@ -71,14 +70,12 @@ impl PinataSettings {
     pub fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         if url.port().is_some() || !url.path().trim_matches('/').is_empty() {
-            return Err(Error::from_source(
-                ErrorCode::Usage,
+            return Err(usage(
                 "write pinata://FOLDER, or pinata:// alone; use api= for a different API address",
             ));
         }
-        let folder = folder(url.host_str().unwrap_or_default()).map_err(|why| {
-            Error::from_source(ErrorCode::Usage, format!("the folder after pinata:// {why}"))
-        })?;
+        let folder = folder(url.host_str().unwrap_or_default())
+            .map_err(|why| usage(format!("the folder after pinata:// {why}")))?;
         Ok(Self {
             folder,
             api: Address::of_setting(&API, "api", "https://api.pinata.cloud/v3")?,
@@ -107,10 +104,7 @@ impl PinataSettings {
 
     /// Returns the gateway that blocks are read from. `check` ensures that one is set.
     pub(super) fn gateway(&self) -> Result<Address> {
-        let gateway = self
-            .gateway
-            .as_ref()
-            .ok_or_else(|| Error::from_source(ErrorCode::Usage, GATEWAY.usage))?;
+        let gateway = self.gateway.as_ref().ok_or_else(|| usage(GATEWAY.usage))?;
         Ok(self.with_access(gateway, self.gateway_auth.as_ref()))
     }
 
@@ -131,7 +125,7 @@ impl BackendConfig for PinataSettings {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "gateway_auth" => client::auth(value, "a gateway key")
                 .map(|source| self.gateway_auth = Some(source))
-                .map_err(|why| Error::from_source(ErrorCode::Usage, format!("gateway_{why}"))),
+                .map_err(|why| usage(format!("gateway_{why}"))),
             "gateway" => {
                 Address::of_setting(&GATEWAY, key, value).map(|at| self.gateway = Some(at))
             }
@@ -184,7 +178,7 @@ impl BackendConfig for PinataSettings {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        Ok(Arc::new(account::open(&self, context.options, context.cache_dir)?))
+        Ok(Arc::new(super::open::open(&self, context.options, context.cache_dir)?))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::backends::kinds::kubo::KUBO;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Result, usage};
 
 /// URL scheme and defaults of the Pinning Service API.
 static SERVICE: Scheme = Scheme {
@@ -77,10 +77,7 @@ impl PinningSettings {
 
     /// Returns the gateway that blocks are read from. `check` ensures that one is set.
     pub(super) fn gateway(&self) -> Result<Address> {
-        let mut gateway = self
-            .gateway
-            .clone()
-            .ok_or_else(|| Error::from_source(ErrorCode::Usage, GATEWAY.usage))?;
+        let mut gateway = self.gateway.clone().ok_or_else(|| usage(GATEWAY.usage))?;
         gateway.ca.clone_from(&self.address.ca);
         Ok(gateway)
     }
@@ -88,23 +85,20 @@ impl PinningSettings {
 
 fn kubo(value: &str) -> Result<Address> {
     Address::of_server(&KUBO, value)?.ok_or_else(|| {
-        Error::from_source(
-            ErrorCode::Usage,
-            format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node"),
-        )
+        usage(format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node"))
     })
 }
 
 impl BackendConfig for PinningSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "folder" => folder(value).map(|folder| self.address.folder = folder).map_err(|why| {
-                Error::from_source(ErrorCode::Usage, format!("folder={value}: it {why}"))
-            }),
+            "folder" => folder(value)
+                .map(|folder| self.address.folder = folder)
+                .map_err(|why| usage(format!("folder={value}: it {why}"))),
             "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| Error::from_source(ErrorCode::Usage, format!("kubo_{why}"))),
+                .map_err(|why| usage(format!("kubo_{why}"))),
             "gateway" => Address::of_setting(&GATEWAY, key, value)
                 .map(|gateway| self.gateway = Some(gateway)),
             "keep" => flag(key, value).map(|yes| self.keep = yes),

@@ -9,7 +9,7 @@ use super::process::Launcher;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack;
 use crate::backends::settings::flag;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Result, usage};
 
 pub(super) const USAGE: &str = "rclone://REMOTE/PATH";
 pub(super) const DRIVE_USAGE: &str = "gdrive://FOLDER";
@@ -34,17 +34,13 @@ pub(crate) struct RcloneSettings {
 
 fn decoded(text: &str) -> Result<String> {
     let text = percent_decode_str(text).decode_utf8();
-    text.map(String::from)
-        .map_err(|_| Error::from_source(ErrorCode::Usage, "the address must be valid UTF-8"))
+    text.map(String::from).map_err(|_| usage("the address must be valid UTF-8"))
 }
 
 /// Returns the percent-decoded host and path.
-fn address(url: &Url, usage: &str) -> Result<(String, String)> {
+fn address(url: &Url, url_form: &str) -> Result<(String, String)> {
     if !url.username().is_empty() || url.port().is_some() {
-        return Err(Error::from_source(
-            ErrorCode::Usage,
-            format!("write {usage}, with `@` as %40"),
-        ));
+        return Err(usage(format!("write {url_form}, with `@` as %40")));
     }
     Ok((decoded(url.host_str().unwrap_or_default())?, decoded(url.path())?))
 }
@@ -54,12 +50,12 @@ fn absolute(key: &str, value: &str) -> Result<PathBuf> {
     if path.is_absolute() {
         Ok(path)
     } else {
-        Err(Error::from_source(ErrorCode::Usage, format!("{key}={value}: use an absolute path")))
+        Err(usage(format!("{key}={value}: use an absolute path")))
     }
 }
 
 impl RcloneSettings {
-    fn new(remote: &str, path: &str, usage: &str) -> Result<Self> {
+    fn new(remote: &str, path: &str, url_form: &str) -> Result<Self> {
         let path = path.trim_end_matches('/');
         let mut parts = path.strip_prefix('/').unwrap_or(path).split('/');
         // rclone's download route encloses the remote in brackets.
@@ -68,10 +64,9 @@ impl RcloneSettings {
             || path.contains(is_refused)
             || path.len() > PATH_MAX
         {
-            return Err(Error::from_source(
-                ErrorCode::Usage,
-                format!("specify a dedicated folder, without brackets: write {usage}"),
-            ));
+            return Err(usage(format!(
+                "specify a dedicated folder, without brackets: write {url_form}"
+            )));
         }
         Ok(Self {
             remote: remote.to_owned(),
@@ -89,10 +84,7 @@ impl RcloneSettings {
         // Only a name is allowed. A connection string can hold secrets and run programs.
         let is_name = remote.chars().all(|c| c.is_alphanumeric() || "_-.+@ ".contains(c));
         if remote.is_empty() || !is_name || remote.starts_with(['-', ' ']) {
-            return Err(Error::from_source(
-                ErrorCode::Usage,
-                format!("write {USAGE}, with a name from `rclone listremotes`"),
-            ));
+            return Err(usage(format!("write {USAGE}, with a name from `rclone listremotes`")));
         }
         Self::new(&remote, path.strip_prefix('/').unwrap_or(&path), USAGE)
     }
@@ -114,10 +106,7 @@ impl RcloneSettings {
                 self.account = Some(value.to_owned());
                 Ok(())
             }
-            "account" => Err(Error::from_source(
-                ErrorCode::Usage,
-                "account= must consist of letters, digits, - and _",
-            )),
+            "account" => Err(usage("account= must consist of letters, digits, - and _")),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             _ => return None,
         })

@@ -19,7 +19,7 @@ use crate::backends::layout::pack::label::{Label, Read, lost};
 use crate::backends::layout::pack::name::key_of;
 use crate::backends::layout::pack::store::PackStore;
 use crate::runtime::buffers;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Result, damaged};
 
 /// Frame tables in the cache, of a few kilobytes each.
 const CACHED_TABLES: usize = 512;
@@ -78,7 +78,7 @@ impl OpenPack {
             for frame in &self.frames[numbers.clone()] {
                 let (one, rest) = frames
                     .split_at_checked(len_of(&frame.stream))
-                    .ok_or_else(|| Error::from_source(ErrorCode::Damaged, "it is truncated"))?;
+                    .ok_or_else(|| damaged("it is truncated"))?;
                 let at = (frame.content.start - content.start) as usize;
                 Frame::decode(one, &mut out[at..at + len_of(&frame.content)])?;
                 frames = rest;

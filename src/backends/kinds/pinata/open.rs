@@ -1,0 +1,51 @@
+//! Opens a Pinata account from its settings.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::account::{PinataAccount, handshake};
+use super::settings::PinataSettings;
+use super::upload::UnfinishedUploads;
+use crate::backends::error::{BackendError, Result};
+use crate::backends::http::client;
+use crate::backends::http::rpc::Rpc;
+use crate::backends::ipfs::holder::Holders;
+use crate::backends::layout::bundle::BundleBackend;
+use crate::backends::settings::PlaceOptions;
+
+/// Timeout for the initial credential check.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Opens the backend: reads the secrets and checks that Pinata accepts them. Blocks the calling
+/// thread. The bundle index is cached in `dir`.
+///
+/// # Errors
+/// - `Unavailable` if Pinata does not respond.
+/// - `Denied` if the credentials are rejected or a secret cannot be read.
+/// - `Invalid` for bad settings.
+pub(crate) fn open(
+    settings: &PinataSettings,
+    options: PlaceOptions,
+    dir: Option<&Path>,
+) -> Result<BundleBackend<PinataAccount>> {
+    let address = settings.api();
+    let api = Rpc::new(&address)?;
+    let again = api.with_new_client(&address)?;
+    client::block_on_open(
+        api.at(),
+        HANDSHAKE_TIMEOUT,
+        move || async move { handshake(&again).await },
+    )?;
+    let account = PinataAccount {
+        uploads: Rpc::new(&settings.uploads())?,
+        gateway: Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?,
+        holders: Holders::at_account(&settings.folder),
+        folder: settings.folder.clone(),
+        shown: settings.shown(),
+        domain: options.domain_or(&settings.failure_domain()),
+        options,
+        unended: UnfinishedUploads::default(),
+        api,
+    };
+    BundleBackend::new(account, dir)
+}
