@@ -141,8 +141,10 @@ fn general_failure(failure: Error) -> Problem {
         Some(PathError::NotADirectory | PathError::IsADirectory | PathError::NameTooLong) => {
             usage(failure).hint("check the path; GET /api/tree lists a directory")
         }
-        Some(PathError::ReadOnly) => Problem::new(ProblemCode::Busy, failure)
-            .hint("use a path outside .snapshots, on a volume that is mounted read-write"),
+        Some(PathError::ReadOnly) => {
+            let usual = "use a path outside .snapshots, on a volume that is mounted read-write";
+            Problem::new(ProblemCode::Busy, failure.problem()).hint(failure.hint().unwrap_or(usual))
+        }
         Some(PathError::QuotaExceeded) => Problem::new(ProblemCode::TooLarge, failure)
             .hint("delete files or raise the quota; GET /api/quotas lists the quotas"),
     }
@@ -200,7 +202,8 @@ mod tests {
     fn hint_does_not_turn_a_client_error_into_a_server_error() {
         let error = PathError::ReadOnly.at("heal on a follower").with_hint("run it elsewhere");
         assert_eq!(Problem::from(Failure::from(error.clone())).status, 409);
-        assert_eq!(Problem::from(error).status, 409);
+        let problem = Problem::from(error);
+        assert_eq!((problem.status, problem.hint.as_str()), (409, "run it elsewhere"));
     }
 
     #[test]

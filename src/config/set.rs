@@ -112,7 +112,10 @@ impl Settings {
     pub fn check_value(name: &str, text: &str) -> Result<()> {
         let variable = settable(name)?.variable();
         match Config::parse(Path::new(""), "", &|one| (one == variable).then(|| text.to_owned())) {
-            Err(ConfigError::Environment { reason, .. }) => Err(usage(reason)),
+            Err(ConfigError::Environment { reason, .. }) => {
+                // The caller knows the key.
+                Err(usage(reason.trim_start_matches(&format!("{name}: "))))
+            }
             parsed => parsed.map(drop).map_err(usage),
         }
     }

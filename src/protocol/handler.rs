@@ -74,7 +74,7 @@ pub trait Handler: Send + Sync + 'static {
     /// are opened through `/proc`.
     ///
     /// # Errors
-    /// Returns the command's [`Error`].
+    /// Returns the command's [`Failure`].
     fn handle(
         &self,
         command: Command,
@@ -86,7 +86,7 @@ pub trait Handler: Send + Sync + 'static {
     /// passes it to [`Handler::handle`].
     ///
     /// # Errors
-    /// Returns the operation's [`Error`], or `Usage` for an unknown operation.
+    /// Returns the operation's error, or `Usage` for an unknown operation.
     fn call(
         &self,
         message: &Message,

@@ -295,7 +295,7 @@ pub(crate) struct Placement {
     pub id: String,
     /// Health of the backend. Null for the local store.
     pub state: Option<BackendState>,
-    /// Error domain.
+    /// Failure domain.
     pub domain: String,
     /// Storage tier, if any.
     pub tier: Option<String>,
@@ -423,7 +423,7 @@ pub struct ExplainedPlace {
     /// Health of the backend. Null for the local store.
     #[schema(value_type = Option<String>)]
     pub state: Option<BackendState>,
-    /// Error domain.
+    /// Failure domain.
     pub domain: String,
     /// Storage tier, if any.
     pub tier: Option<String>,
