@@ -17,7 +17,7 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::protocol::request::encode;
 use crate::runtime::Bridge;
-use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use crate::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
 use crate::types::{Block, Cid, cid};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
@@ -72,8 +72,8 @@ impl Steps {
 ///
 /// # Errors
 /// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
-pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value> {
-    encode(&self_test(url, make)?)
+pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value, Failure> {
+    Ok(encode(&self_test(url, make)?)?)
 }
 
 impl Operation for TestBackend {
