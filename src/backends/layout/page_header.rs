@@ -2,7 +2,7 @@
 
 const MAX_NESTING: u8 = 4;
 
-/// What an untrusted header declares.
+/// The fields of an untrusted page header.
 #[derive(Default)]
 pub(crate) struct PageHeader {
     /// The length of the header itself.

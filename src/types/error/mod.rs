@@ -63,7 +63,7 @@ impl PathError {
     }
 }
 
-/// What failed and why, and what the user can do about it.
+/// An error with a kind, a message, and optionally a hint and a source.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
 #[serde(from = "Failure", into = "Failure")]
 pub struct Error {

@@ -8,7 +8,7 @@ use crate::protocol::request::request;
 use crate::types::macros::named_enum;
 
 named_enum! {
-    /// What a node may do in its cluster.
+    /// A node's role in its cluster.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub(crate) enum ClusterRole {
@@ -33,7 +33,7 @@ impl std::str::FromStr for ClusterRole {
 }
 
 named_enum! {
-    /// What a node is doing.
+    /// A node's current state.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub(crate) enum NodeState {
