@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
+use crate::support::tree::bytes_below;
 use crate::support::{Mount, World, run};
 
 const MIB: u64 = 1 << 20;
@@ -242,11 +243,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     let grown = memory(&mount, "VmHWM").saturating_sub(before);
     assert!(grown < MEMORY, "peak memory grew by {} MiB", grown / MIB);
     assert!(cpu_seconds(&mount) < CPU_SECONDS, "CPU time should not depend on the size of holes");
-    let stored: u64 = fs::read_dir(world.path("b/blocks"))
-        .unwrap()
-        .flat_map(|shard| fs::read_dir(shard.unwrap().path()).unwrap())
-        .map(|block| block.unwrap().metadata().unwrap().len())
-        .sum();
+    let stored = bytes_below(&world.path("b/blocks"));
     assert!(stored < 16 * MIB, "the backend stores {stored} bytes of a sparse file");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();

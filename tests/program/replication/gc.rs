@@ -8,6 +8,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
+use crate::support::tree::bytes_below;
 use crate::support::{Volume, World, wait_until};
 
 fn bytes(seed: u64, len: usize) -> Vec<u8> {
@@ -17,13 +18,7 @@ fn bytes(seed: u64, len: usize) -> Vec<u8> {
 
 /// Returns the total size of the blocks in a directory backend.
 fn lies_at(place: &Path) -> u64 {
-    let mut sum = 0;
-    for shard in fs::read_dir(place.join("blocks")).unwrap() {
-        for block in fs::read_dir(shard.unwrap().path()).unwrap() {
-            sum += block.unwrap().metadata().unwrap().len();
-        }
-    }
-    sum
+    bytes_below(&place.join("blocks"))
 }
 
 fn gc(volume: &Volume<'_>, words: &[&str]) -> Vec<Value> {

@@ -21,7 +21,7 @@ mod run;
 mod s3;
 mod sshd;
 mod tls;
-mod tree;
+pub mod tree;
 mod webdav;
 
 use std::fs;
