@@ -178,7 +178,7 @@ impl Operation for ShowSnapshot {
         let mut exclusive_bytes = 0;
         if let Some(point) = find_point(volume, &self.name) {
             let counted =
-                volume.namespace.points.each_file_version::<MetadataError>(&mut |version| {
+                volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
                     if version.points == 1 && version.newest.number == point.number {
                         let record = volume.namespace.content(&version.root)?;
                         let record = record.filter(|one| one.refs == u64::from(point.is_pinned()));

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::catalog::coverage::{Coverage, TrustedSince};
 use super::catalog::policy_set::KeepStrictest;
@@ -30,48 +30,64 @@ use crate::types::{FileKind, Ino};
 const INO_BATCH: u64 = 4096;
 
 /// Size of the cache of inodes that are already marked dirty.
-pub(super) const MARK_CACHE_SLOTS: usize = 4096;
+const MARK_CACHE_SLOTS: usize = 4096;
 
 /// Optimistic attempts before a transaction runs exclusively.
 const OPTIMISTIC_ATTEMPTS: usize = 8;
 
 /// State that is protected by the commit lock.
 pub(crate) struct CommitState {
-    pub(super) coverage: Coverage,
-    pub(super) stats: Stats,
+    coverage: Coverage,
+    stats: Stats,
     /// The epoch in the key of each new dirty mark. Incremented by each checkpoint snapshot.
-    pub(super) epoch: u64,
+    epoch: u64,
     /// Recently marked `(inode, epoch)` pairs, indexed by inode number modulo the length. This
     /// avoids rewriting marks: a file typically changes several times in a row, and its directory
     /// changes with each file.
-    pub(super) marked: Vec<(u64, u64)>,
-    /// The first epoch whose marks are not all checkpointed.
-    pub(super) marks_taken: u64,
-    /// Number of the next event.
-    pub(super) event: u64,
-    /// The first event that is not checkpointed.
-    pub(super) events_taken: u64,
-    /// The first event that is not sealed into a file.
-    pub(super) events_sealed: u64,
-    /// Number of unsealed events.
-    pub(super) event_rows: u64,
+    marked: Vec<(u64, u64)>,
     /// Bytes of content that lost its last reference since the volume was opened.
-    pub(super) released: u64,
+    released: u64,
 }
+
+impl CommitState {
+    pub fn stats(&self) -> &Stats {
+        &self.stats
+    }
+
+    pub fn coverage(&self) -> &Coverage {
+        &self.coverage
+    }
+
+    /// Replaces the counters with the result of a recount.
+    pub fn reset(&mut self, stats: Stats, coverage: Coverage) {
+        self.stats = stats;
+        self.coverage = coverage;
+    }
+
+    /// Starts and returns the epoch in which later changes are marked.
+    pub fn next_epoch(&mut self) -> u64 {
+        self.epoch += 1;
+        self.epoch
+    }
+}
+
+/// Adds the previous values of a transaction's rows, for the restore points.
+type CaptureVersions = fn(&mut Tx<'_>, &Points) -> Result<()>;
 
 /// The engine, and the state that must change together with each commit.
 pub(crate) struct Database {
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) commit_state: Mutex<CommitState>,
-    pub(super) journal: Mutex<Tracker>,
+    engine: Arc<dyn Engine>,
+    commit_state: Mutex<CommitState>,
+    journal: Mutex<Tracker>,
     /// Incremented after each commit is reflected in [`Database::stats`].
-    pub(super) commits: AtomicU64,
-    pub(super) numbers: Mutex<std::ops::Range<u64>>,
-    pub(super) quotas: Quotas,
+    commits: AtomicU64,
+    numbers: Mutex<std::ops::Range<u64>>,
+    quotas: Quotas,
     /// Replaced under the commit lock whenever a restore point changes.
-    pub(super) points: RwLock<Arc<Points>>,
+    points: RwLock<Arc<Points>>,
+    capture_versions: CaptureVersions,
     /// Set by the layer that interprets policies.
-    pub(super) strictest: RwLock<Option<KeepStrictest>>,
+    strictest: RwLock<Option<KeepStrictest>>,
 }
 
 /// A transaction, with its pending changes to counters, quotas and dirty marks.
@@ -133,13 +149,58 @@ impl Tx<'_> {
 }
 
 impl Database {
+    /// Loads the counters. New dirty marks get `epoch`.
+    pub(super) fn open(
+        engine: Arc<dyn Engine>,
+        epoch: u64,
+        capture_versions: CaptureVersions,
+    ) -> Result<Arc<Self>> {
+        let next = read_row(engine.as_ref(), keys::NEXT_INO)?.unwrap_or(Ino::ROOT.0 + 1);
+        let commit_state = CommitState {
+            coverage: Coverage::default(),
+            stats: read_row(engine.as_ref(), keys::STATS)?.unwrap_or_default(),
+            epoch,
+            marked: vec![(0, 0); MARK_CACHE_SLOTS],
+            released: 0,
+        };
+        Ok(Arc::new(Self {
+            engine,
+            commit_state: Mutex::new(commit_state),
+            journal: Mutex::default(),
+            commits: AtomicU64::new(0),
+            numbers: Mutex::new(next..next),
+            quotas: Quotas::default(),
+            points: RwLock::default(),
+            capture_versions,
+            strictest: RwLock::default(),
+        }))
+    }
+
+    /// Takes the commit lock.
+    pub(super) fn lock(&self) -> MutexGuard<'_, CommitState> {
+        self.commit_state.lock()
+    }
+
+    pub(super) fn journal(&self) -> MutexGuard<'_, Tracker> {
+        self.journal.lock()
+    }
+
+    pub(super) fn quotas(&self) -> &Quotas {
+        &self.quotas
+    }
+
+    /// Counts a commit that was made directly in the engine.
+    pub(super) fn count_commit(&self) {
+        self.commits.fetch_add(1, Ordering::Release);
+    }
+
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
     }
 
     /// Reads a committed row.
     pub fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>> {
-        self.engine.get(key)?.map(|value| decode(key, &value)).transpose()
+        read_row(self.engine.as_ref(), key)
     }
 
     pub fn stats(&self) -> Stats {
@@ -161,7 +222,7 @@ impl Database {
     /// Runs `body` in a transaction, retrying until it commits. After repeated conflicts the last
     /// attempt holds the commit lock throughout, which excludes all other commits. Engine
     /// backpressure is applied before taking the lock, never under it.
-    pub fn run<T>(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<T>) -> Result<T> {
+    pub(super) fn run<T>(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<T>) -> Result<T> {
         for _ in 0..OPTIMISTIC_ATTEMPTS {
             self.engine.admit()?;
             let mut begun = self.begin()?;
@@ -171,27 +232,56 @@ impl Database {
             }
         }
         self.engine.admit()?;
-        let mut commit_state = self.commit_state.lock();
-        let mut begun = self.begin()?;
+        let mut commit_state = self.lock();
+        self.run_locked(&mut commit_state, self.begin()?, body)
+    }
+
+    /// Runs `body` once, in a transaction that began under the commit lock.
+    pub(super) fn run_locked<T>(
+        &self,
+        commit_state: &mut CommitState,
+        mut begun: OpenTransaction<'_>,
+        mut body: impl FnMut(&mut Tx<'_>) -> Result<T>,
+    ) -> Result<T> {
         let (value, changes) = self.attempt(&mut begun, &mut body)?;
         // No commit can race with this attempt, so the directory was already missing.
         if let Some(directory) = changes.charges.stale {
             return Err(detached_directory_error(directory));
         }
-        match self.commit(&mut commit_state, begun, &changes)? {
+        match self.commit(commit_state, begun, &changes)? {
             Commit::Done => Ok(value),
             // Another writer changed these rows directly in the engine.
             Commit::Conflict => Err(MetadataError::Contended),
         }
     }
 
-    pub fn begin(&self) -> Result<OpenTransaction<'_>> {
+    /// Inserts many rows, with no other writer of the same rows. The counters follow separately,
+    /// so that the commit lock stays free for other bulk loads.
+    pub(super) fn run_bulk(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<()>) -> Result<()> {
+        let mut begun = self.begin_bulk()?;
+        let ((), changes) = self.attempt(&mut begun, &mut body)?;
+        if begun.inner.commit()? == Commit::Conflict {
+            return Err(MetadataError::Contended);
+        }
+        self.run(|tx| {
+            tx.delta.clone_from(&changes.delta);
+            Ok(())
+        })
+    }
+
+    pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>> {
+        let generation = self.quotas.generation();
+        let points = self.restore_points();
+        Ok(OpenTransaction { inner: self.engine.begin_bulk()?, generation, points })
+    }
+
+    pub(super) fn begin(&self) -> Result<OpenTransaction<'_>> {
         let generation = self.quotas.generation();
         let points = self.restore_points();
         Ok(OpenTransaction { inner: self.engine.begin()?, generation, points })
     }
 
-    pub fn attempt<T>(
+    pub(super) fn attempt<T>(
         &self,
         begun: &mut OpenTransaction<'_>,
         body: &mut impl FnMut(&mut Tx<'_>) -> Result<T>,
@@ -208,13 +298,13 @@ impl Database {
         };
         let value = body(&mut tx)?;
         if !tx.is_repair {
-            tx.capture_versions(&begun.points)?;
+            (self.capture_versions)(&mut tx, &begun.points)?;
         }
         let Tx { delta, charges, marked, journal, .. } = tx;
         Ok((value, SideEffects { delta, charges, marked, journal }))
     }
 
-    pub fn commit(
+    pub(super) fn commit(
         &self,
         commit_state: &mut CommitState,
         begun: OpenTransaction<'_>,
@@ -246,7 +336,7 @@ impl Database {
         if let Some(stats) = &stats {
             inner.put(keys::STATS, &encode(stats));
         }
-        if self.journal.lock().is_covered && journal.changes_files(marked) {
+        if self.journal.lock().is_covered() && journal.changes_files(marked) {
             inner.delete(keys::COVERED);
         }
         let commit = inner.commit()?;
@@ -270,6 +360,16 @@ impl Database {
 
     pub fn numbers_from(&self) -> Ino {
         Ino(self.numbers.lock().start)
+    }
+
+    /// Continues the inode numbers at `next`, which the caller has stored.
+    pub(super) fn restart_numbers(&self, next: u64) {
+        *self.numbers.lock() = next..next;
+    }
+
+    /// Returns the end of the reserved inode numbers.
+    pub(super) fn numbers_end(&self) -> u64 {
+        self.numbers.lock().end
     }
 
     /// Allocates an inode number that this volume has never used.
@@ -304,6 +404,12 @@ impl Database {
         self.strictest.write().take();
     }
 
+    pub(super) fn prune_policies(&self, policies: &mut Vec<u32>) {
+        if let Some(keep) = self.strictest.read().as_ref() {
+            keep(policies);
+        }
+    }
+
     pub fn has_quotas(&self) -> bool {
         self.quotas.generation() > 0
     }
@@ -311,19 +417,44 @@ impl Database {
     pub fn restore_points(&self) -> Arc<Points> {
         Arc::clone(&self.points.read())
     }
+
+    /// Reads the points from rows that were just opened or loaded.
+    pub(super) fn load_points(&self) -> Result<()> {
+        *self.points.write() = Arc::new(Points::load(self.engine.snapshot()?.as_ref())?);
+        Ok(())
+    }
+
+    /// Changes the points while no other transaction commits. Those in progress are retried.
+    pub(super) fn edit_points<T>(
+        &self,
+        mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T>,
+    ) -> Result<T> {
+        self.engine.admit()?;
+        let mut state = self.lock();
+        let stats = state.stats.clone();
+        let mut points = Points::clone(&self.restore_points());
+        let value =
+            self.run_locked(&mut state, self.begin()?, |tx| edit(tx, &mut points, &stats))?;
+        *self.points.write() = Arc::new(points);
+        Ok(value)
+    }
 }
 
 /// An engine transaction, with the quota generation and the restore points of its beginning.
 pub(crate) struct OpenTransaction<'e> {
-    pub(super) inner: Box<dyn Transaction + 'e>,
-    pub(super) generation: u64,
-    pub(super) points: Arc<Points>,
+    inner: Box<dyn Transaction + 'e>,
+    generation: u64,
+    points: Arc<Points>,
 }
 
 /// The changes that a transaction makes in addition to its rows.
 pub(crate) struct SideEffects {
-    pub(super) delta: StatsDelta,
-    pub(super) charges: Charges,
-    pub(super) marked: Vec<Vec<u8>>,
-    pub(super) journal: JournalEffects,
+    delta: StatsDelta,
+    charges: Charges,
+    marked: Vec<Vec<u8>>,
+    journal: JournalEffects,
+}
+
+pub(super) fn read_row<T: Stored>(engine: &dyn Engine, key: &[u8]) -> Result<Option<T>> {
+    engine.get(key)?.map(|value| decode(key, &value)).transpose()
 }

@@ -20,6 +20,7 @@ mod database;
 mod engine;
 mod error;
 mod events;
+mod format;
 mod history;
 mod journal;
 pub(crate) mod keys;
@@ -31,13 +32,13 @@ mod restore_points;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use self::catalog::contents::ContentCommit;
 pub(crate) use self::catalog::coverage::Holders;
 pub(crate) use self::catalog::notes::Note;
 #[cfg(test)]
 pub(crate) use self::catalog::notes::NoteRecord;
 pub use self::catalog::pins::{PinOrder, PinPage, PinRow, Risk};
 pub use self::catalog::policy_set::{KeepStrictest, merge_policies};
+pub use self::catalog::references::ContentCommit;
 pub use self::catalog::stats::Stats;
 pub use self::checkpoint::change::Change;
 pub use self::checkpoint::dirty_marks::MarkToken;

@@ -50,7 +50,7 @@ impl Volume {
             &mut super::backend::spending::Spending::new(),
         );
         super::workers::metrics_history::save(&self.history);
-        if let Err(error) = self.namespace.catalog.save_coverage() {
+        if let Err(error) = self.namespace.holdings.save_coverage() {
             tracing::warn!(%error, "cannot save the file counters; the next mount recounts them");
         }
         let persisted = self.namespace.engine().persist();

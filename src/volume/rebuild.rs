@@ -165,7 +165,7 @@ impl Stage {
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
         merged.store(new)?;
-        new.chains.note_covered(&Version::of(&head.manifest))?;
+        new.journal.note_covered(&Version::of(&head.manifest))?;
         new.note_checkpoint(merged.highest())?;
         new.set_queue_paused(old.is_queue_paused()?)?;
         KeptPaths::load(old)?.store(new)?;

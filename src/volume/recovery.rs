@@ -180,7 +180,7 @@ pub(crate) fn complete_folder(
     let conflicts = volume.checkpointer.conflicts().len();
     if let Err(error) = sealed {
         tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
-        volume.namespace.chains.note_covered(&Version::of(manifest)).map_err(failed)?;
+        volume.namespace.journal.note_covered(&Version::of(manifest)).map_err(failed)?;
         volume.namespace.engine().persist().map_err(failed)?;
         volume.stop();
         return Ok(conflicts);
@@ -299,7 +299,7 @@ fn load(
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
     let unreadable = unreadable(&namespace, &reachable).map_err(failed)?;
     namespace
-        .catalog
+        .holdings
         .save_coverage()
         .and_then(|()| namespace.engine().persist())
         .map_err(failed)?;

@@ -202,7 +202,7 @@ impl Assessor {
     pub fn assess(&self) -> Safety {
         // Before the coverage, so that a check that ends meanwhile shows in one of the two.
         let (places, being_checked) = self.backends_being_checked();
-        let (stats, coverage) = (self.namespace.stats(), self.namespace.catalog.coverage());
+        let (stats, coverage) = (self.namespace.stats(), self.namespace.holdings.coverage());
         let mut metadata = self.checkpointer.metadata_state();
         metadata
             .holders
@@ -426,7 +426,7 @@ impl Assessor {
             ConditionKind::CheckpointNotReplicated => self.is_every_backend_unplugged(&places),
             ConditionKind::UnreadableFiles => {
                 self.vfs.write.recovery.held_files().is_empty()
-                    && self.namespace.catalog.coverage().files(is_lost) == 0
+                    && self.namespace.holdings.coverage().files(is_lost) == 0
             }
             _ => false,
         }

@@ -203,7 +203,7 @@ impl Operation for ListDeleted {
         for directory in directories {
             volume
                 .namespace
-                .points
+                .versions
                 .each_former_entry(directory, &mut |point, parent, name| {
                     search.visit(point, parent, name)
                 })

@@ -192,7 +192,7 @@ impl InPlace<'_, '_> {
         if let Some(old) = &pair.old
             && self
                 .restoration
-                .skips(&volume.namespace.points, old.ino, &old.inode)
+                .skips(&volume.namespace.deltas, old.ino, &old.inode)
                 .map_err(failed)?
         {
             return Ok(());

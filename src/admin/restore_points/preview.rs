@@ -42,7 +42,7 @@ pub(super) fn effect_of(
     }
     let content = old.inode.content.filter(|_| old.inode.kind == FileKind::File);
     Ok(Some(match new {
-        _ if !content.map_or(Ok(true), |root| namespace.points.is_stored(&root))? => Effect::Lost,
+        _ if !content.map_or(Ok(true), |root| namespace.deltas.is_stored(&root))? => Effect::Lost,
         None => Effect::Recreated,
         Some(new) if !new.flags().is_empty() => Effect::Protected,
         Some(new) if new.is_directory() => Effect::Blocked,

@@ -90,7 +90,7 @@ impl Operation for LocateVersion {
                 report.directories += 1;
                 walk.enter(pair);
             } else if !restoration
-                .skips(&volume.namespace.points, node.ino, &node.inode)
+                .skips(&volume.namespace.deltas, node.ino, &node.inode)
                 .map_err(failed)?
             {
                 report.files += 1;
@@ -188,7 +188,7 @@ impl Operation for RestorePath {
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
         let inode = view.inode(top).map_err(failed)?;
-        if restoration.skips(&volume.namespace.points, top, &inode).map_err(failed)? {
+        if restoration.skips(&volume.namespace.deltas, top, &inode).map_err(failed)? {
             return Err(not_found(format!(
                 "the content of that version of {} is no longer stored\nhint: {} \
                  shows which versions are; older ones may be in a backup",

@@ -51,7 +51,7 @@ fn is_same_version(one: Option<&TreeNode>, other: Option<&TreeNode>) -> bool {
 fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<PathVersion> {
     let inode = node.map(|node| &node.inode);
     let root = inode.and_then(|inode| inode.content);
-    let is_stored = root.map_or(Ok(true), |root| volume.namespace.points.is_stored(&root));
+    let is_stored = root.map_or(Ok(true), |root| volume.namespace.deltas.is_stored(&root));
     Ok(PathVersion {
         at: state.moment(),
         kind: inode.map_or("deleted", |inode| inode.kind.as_str()).to_owned(),

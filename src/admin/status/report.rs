@@ -193,7 +193,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         alarms: alarms.iter().map(describe_alarm).collect(),
         moves: migration::active_moves(volume),
         capacity: Capacity {
-            used_bytes: volume.namespace.catalog.bytes_without_holes(),
+            used_bytes: volume.namespace.holdings.bytes_without_holes(),
             alarm_bytes: upkeep.capacity.alarm_bytes.0,
             cost_per_month: costs.to_string(),
             spent_this_month: used_up.to_string(),

@@ -33,7 +33,7 @@ pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<Sh
         let domains: BTreeSet<_> = held.iter().map(|storage| storage.domain).collect();
         count_independent(&held) < domains.len().min(target)
     };
-    let files = volume.namespace.catalog.coverage().files(is_short);
+    let files = volume.namespace.holdings.coverage().files(is_short);
     (files > 0).then_some(SharedDisks { files, cause, backend })
 }
 

@@ -175,7 +175,7 @@ impl<'a> Diagnosis<'a> {
     /// Counts the files of `pins`. Files with equal content share a pin, so the number of pins is
     /// sometimes only a lower bound. If all pins are meant, so are the empty files.
     fn files_have(&self, pins: u64) -> String {
-        let files = self.volume.namespace.catalog.coverage().files(|_| true);
+        let files = self.volume.namespace.holdings.coverage().files(|_| true);
         let count = |number| counted(number, "file has", "files have");
         if pins == self.stats.pins {
             count(self.stats.files.max(pins))
@@ -452,7 +452,7 @@ impl<'a> Diagnosis<'a> {
     /// distrusted, but pins are replanned slightly later.
     fn suspect_copies(&self) -> Option<Finding> {
         let target = usize::from(self.policy.target);
-        let files = self.volume.namespace.catalog.coverage().files(|holders| {
+        let files = self.volume.namespace.holdings.coverage().files(|holders| {
             let trusted = holders.copies.iter().filter(|copy| copy.trusted).count();
             trusted < target.min(holders.copies.len())
         });

@@ -65,7 +65,7 @@ fn in_restore_points(
     is_wanted: &dyn Fn(&Cid) -> bool,
 ) -> Result<HashMap<Cid, DeletedFile>, MetadataError> {
     let mut newest: HashMap<Cid, (u64, Ino, InodeRecord)> = HashMap::new();
-    namespace.points.each_file_version::<MetadataError>(&mut |version| {
+    namespace.versions.each_file_version::<MetadataError>(&mut |version| {
         let number = version.newest.number;
         if is_wanted(&version.root) && newest.get(&version.root).is_none_or(|old| old.0 < number) {
             newest.insert(version.root, (number, version.ino, version.inode));

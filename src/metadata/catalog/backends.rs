@@ -7,9 +7,9 @@ use super::notes::Note;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
-use crate::metadata::records::{BackendRecord, ContentRecord, damaged, decode, encode};
+use crate::metadata::records::{BackendRecord, ContentRecord, MoveRecord, damaged, decode, encode};
 use crate::types::macros::component;
 use crate::types::{BackendId, Timestamp};
 
@@ -29,37 +29,35 @@ pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince> {
     Ok(since)
 }
 
-impl Tx<'_> {
-    /// Updates the counters for a changed content record. Reads the backend rows in this
-    /// transaction, so that a concurrent change of trust conflicts with a change of replicas.
-    pub(crate) fn count_content(
-        &mut self,
-        before: Option<&ContentRecord>,
-        after: Option<&ContentRecord>,
-    ) -> Result<()> {
-        let records = before.into_iter().chain(after);
-        for copy in records.flat_map(ContentRecord::good_copies) {
-            if !self.trusted_since.contains_key(&copy.backend) {
-                let record: Option<BackendRecord> = self.get(&key(&copy.backend))?;
-                let since = record.map_or_else(Timestamp::default, |record| record.trusted_since);
-                self.trusted_since.insert(copy.backend.clone(), since);
-            }
+/// Updates the counters for a changed content record. Reads the backend rows in this
+/// transaction, so that a concurrent change of trust conflicts with a change of replicas.
+pub(crate) fn count_content(
+    tx: &mut Tx<'_>,
+    before: Option<&ContentRecord>,
+    after: Option<&ContentRecord>,
+) -> Result<()> {
+    let records = before.into_iter().chain(after);
+    for copy in records.flat_map(ContentRecord::good_copies) {
+        if !tx.trusted_since.contains_key(&copy.backend) {
+            let record: Option<BackendRecord> = tx.get(&key(&copy.backend))?;
+            let since = record.map_or_else(Timestamp::default, |record| record.trusted_since);
+            tx.trusted_since.insert(copy.backend.clone(), since);
         }
-        self.delta.content(before, after, &self.trusted_since);
-        Ok(())
     }
+    tx.delta.content(before, after, &tx.trusted_since);
+    Ok(())
 }
 
 component! {
     /// The rows of backends, and of the migrations between them.
     pub(crate) struct BackendRows(db: &Arc<Database>) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
+        db: Arc<Database> = Arc::clone(db),
     }
 }
 
 impl BackendRows {
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>> {
-        let rows = self.db.engine.snapshot()?.below(&[keys::BACKEND])?;
+        let rows = self.db.engine().snapshot()?.below(&[keys::BACKEND])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
             let id = id.ok_or_else(|| damaged(key, "the key has no backend ID"))?;
@@ -69,7 +67,7 @@ impl BackendRows {
     }
 
     pub fn is_queue_paused(&self) -> Result<bool> {
-        Ok(self.db.engine.get(keys::PAUSED)?.is_some())
+        Ok(self.db.engine().get(keys::PAUSED)?.is_some())
     }
 
     pub fn set_queue_paused(&self, paused: bool) -> Result<()> {
@@ -86,7 +84,7 @@ impl BackendRows {
     /// Returns whether the local store was last recorded as a cache. In that mode no content record
     /// lists a local replica.
     pub fn is_cache_noted(&self) -> Result<bool> {
-        Ok(self.db.engine.get(keys::CACHE)?.is_some())
+        Ok(self.db.engine().get(keys::CACHE)?.is_some())
     }
 
     pub fn note_cache(&self, cache: bool) -> Result<()> {
@@ -122,4 +120,28 @@ impl BackendRows {
             Ok(())
         })
     }
+
+    pub fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError> {
+        let rows = self.db.engine().snapshot()?.below(&[keys::MOVE])?;
+        let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+            let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
+            let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
+            Ok((u32::from_be_bytes(number), decode(key, value)?))
+        };
+        rows.iter().map(row).collect()
+    }
+
+    pub fn set_move(&self, number: u32, record: Option<&MoveRecord>) -> Result<(), MetadataError> {
+        self.db.run(|tx| {
+            match record {
+                Some(record) => tx.inner.put(&move_key(number), &encode(record)),
+                None => tx.inner.delete(&move_key(number)),
+            }
+            Ok(())
+        })
+    }
+}
+
+fn move_key(number: u32) -> Vec<u8> {
+    [&[keys::MOVE], number.to_be_bytes().as_slice()].concat()
 }

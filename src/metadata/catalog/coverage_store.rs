@@ -1,42 +1,53 @@
 //! Loads, saves and queries the coverage table of a volume.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::backends;
-use super::contents::Catalog;
 use super::coverage::{Coverage, FileCoverage, Holders, Tally};
-use super::notes::Note;
+use super::notes::{Note, Notes};
 use super::stats::Stats;
+use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, decode, encode};
 use crate::types::BackendId;
+use crate::types::macros::component;
 
 /// A saved table is valid only for the metadata state that has this fingerprint.
 #[derive(Serialize, Deserialize)]
 struct SavedCoverage {
     fingerprint: u64,
-    pub(super) rows: Vec<(Holders, Tally)>,
+    rows: Vec<(Holders, Tally)>,
 }
 
-impl Catalog {
+component! {
+    /// The totals of the files that each set of locations holds.
+    pub(crate) struct Holdings(db: &Arc<Database>, notes: &Arc<Notes>) {
+        db: Arc<Database> = Arc::clone(db),
+        notes: Arc<Notes> = Arc::clone(notes),
+    }
+}
+
+impl Holdings {
     /// Returns file counts by the set of locations that hold them.
     pub fn coverage(&self) -> FileCoverage {
-        let commit_state = self.db.commit_state.lock();
+        let commit_state = self.db.lock();
         FileCoverage {
-            table: commit_state.coverage.clone(),
-            current_files: commit_state.stats.files,
+            table: commit_state.coverage().clone(),
+            current_files: commit_state.stats().files,
         }
     }
 
     /// Returns the replica count and occupied bytes of each location. Holes occupy no space.
     pub fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
-        let commit_state = self.db.commit_state.lock();
-        let mut stored = commit_state.stats.backends.clone();
-        for (holders, tally) in commit_state.coverage.0.iter().filter(|(_, t)| t.hole_bytes != 0) {
+        let commit_state = self.db.lock();
+        let mut stored = commit_state.stats().backends.clone();
+        for (holders, tally) in commit_state.coverage().0.iter().filter(|(_, t)| t.hole_bytes != 0)
+        {
             for holder in &holders.copies {
                 if let Some((_, bytes)) = stored.get_mut(&holder.id) {
                     *bytes = bytes.saturating_add_signed(-tally.hole_bytes);
@@ -49,16 +60,16 @@ impl Catalog {
     /// Returns the total size of all files minus their holes. Holes in shared content are
     /// subtracted once, regardless of how many files share it.
     pub fn bytes_without_holes(&self) -> u64 {
-        let commit_state = self.db.commit_state.lock();
-        let holes: i64 = commit_state.coverage.0.values().map(|tally| tally.hole_bytes).sum();
-        commit_state.stats.bytes.saturating_add_signed(-holes)
+        let commit_state = self.db.lock();
+        let holes: i64 = commit_state.coverage().0.values().map(|tally| tally.hole_bytes).sum();
+        commit_state.stats().bytes.saturating_add_signed(-holes)
     }
 
     /// Saves the table, so that the next open needs no scan unless a content record changes first.
     pub fn save_coverage(&self) -> Result<()> {
         let (stats, coverage) = {
-            let commit_state = self.db.commit_state.lock();
-            (commit_state.stats.clone(), commit_state.coverage.clone())
+            let commit_state = self.db.lock();
+            (commit_state.stats().clone(), commit_state.coverage().clone())
         };
         let rows = coverage.0.into_iter().collect();
         self.notes
@@ -67,7 +78,8 @@ impl Catalog {
 
     /// Loads the saved table, or recounts it. No transaction may run meanwhile.
     pub fn open_coverage(&self) -> Result<()> {
-        let fingerprint = self.fingerprint(&self.db.stats())?;
+        let stats = self.db.stats();
+        let fingerprint = self.fingerprint(&stats)?;
         let coverage = match self.notes.read::<SavedCoverage>(&Note::Coverage) {
             Ok(Some(saved)) if saved.fingerprint == fingerprint => {
                 Coverage(saved.rows.into_iter().collect())
@@ -75,12 +87,12 @@ impl Catalog {
             Ok(_) | Err(MetadataError::Damaged { .. }) => self.count_coverage()?,
             Err(error) => return Err(error),
         };
-        self.db.commit_state.lock().coverage = coverage;
+        self.db.lock().reset(stats, coverage);
         Ok(())
     }
 
     fn count_coverage(&self) -> Result<Coverage> {
-        let snapshot = self.db.engine.snapshot()?;
+        let snapshot = self.db.engine().snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut coverage = Coverage::default();
         snapshot.each(&[keys::CONTENT], |key, value| {
@@ -98,7 +110,7 @@ impl Catalog {
     /// include the time of the latest one).
     fn fingerprint(&self, stats: &Stats) -> Result<u64> {
         let mut bytes = encode(stats);
-        bytes.extend(self.db.engine.get(keys::CHECKPOINT)?.unwrap_or_default());
+        bytes.extend(self.db.engine().get(keys::CHECKPOINT)?.unwrap_or_default());
         Ok(xxhash_rust::xxh3::xxh3_64(&bytes))
     }
 }

@@ -4,11 +4,11 @@
 pub(super) mod backends;
 pub(super) mod contents;
 pub(super) mod coverage;
-mod coverage_store;
-mod migrations;
+pub(super) mod coverage_store;
 pub(super) mod notes;
 pub(super) mod pins;
 pub(super) mod policies;
 pub(super) mod policy_set;
+pub(super) mod references;
 pub(super) mod staged;
 pub(super) mod stats;

@@ -121,7 +121,7 @@ impl Notes {
     }
 
     fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.db.engine.get(key)?;
+        let value = self.db.engine().get(key)?;
         value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
     }
 

@@ -1,15 +1,16 @@
 //! Secondary indexes of pins: by risk, damage, backend, size and age.
 
 use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::Arc;
 
 use super::backends;
-use super::contents::Catalog;
 use super::stats::StatsDelta;
-use crate::metadata::database::Tx;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
+use crate::types::macros::component;
 use crate::types::{BackendId, Cid, cid};
 
 /// Maximum number of index rows built or cleared per transaction.
@@ -282,31 +283,35 @@ pub(crate) fn all_keys(
 /// A content record and its queue row.
 pub(crate) type Indexed<'i> = (Option<&'i ContentRecord>, Option<&'i QueueRecord>);
 
-impl Tx<'_> {
-    /// Updates a pin's index entries after a change. Normally a pin has risk entries only while it
-    /// is queued.
-    pub(crate) fn index_pin(&mut self, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
-        let [old, new] = [before, after].map(|(record, row)| {
-            record.map_or_else(Vec::new, |record| IndexEntry::all(record, row))
-        });
-        let root = cid::bytes(root);
-        for entry in old.iter().filter(|entry| !new.contains(entry)) {
-            self.inner.delete(&entry.key(&root));
-        }
-        for entry in new.iter().filter(|entry| !old.contains(entry)) {
-            self.inner.put(&entry.key(&root), &[]);
-        }
+/// Updates a pin's index entries after a change. Normally a pin has risk entries only while it
+/// is queued.
+pub(crate) fn index_pin(tx: &mut Tx<'_>, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
+    let [old, new] = [before, after]
+        .map(|(record, row)| record.map_or_else(Vec::new, |record| IndexEntry::all(record, row)));
+    let root = cid::bytes(root);
+    for entry in old.iter().filter(|entry| !new.contains(entry)) {
+        tx.inner.delete(&entry.key(&root));
+    }
+    for entry in new.iter().filter(|entry| !old.contains(entry)) {
+        tx.inner.put(&entry.key(&root), &[]);
     }
 }
 
-impl Catalog {
+component! {
+    /// Lists the pins in the order of an index.
+    pub(crate) struct PinIndexes(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl PinIndexes {
     /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
     /// with its index key. An empty page marks the end.
     pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>> {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
-        let page = self.db.engine.snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
+        let page = self.db.engine().snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
         let named = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
             None => Err(damaged(&key, "invalid content ID")),
@@ -326,7 +331,7 @@ impl Catalog {
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage> {
         let mut page = PinPage::default();
-        let snapshot = self.db.engine.snapshot()?;
+        let snapshot = self.db.engine().snapshot()?;
         let reader = snapshot.as_ref();
         let mut last: Option<Vec<u8>> = None;
         let mut examine = |page: &mut PinPage, key: &[u8], value: &[u8]| {
@@ -369,7 +374,7 @@ impl Catalog {
     /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
     /// counts by state. An interrupted build restarts from the beginning.
     pub fn build_pin_indexes(&self) -> Result<StatsDelta> {
-        let since = backends::trusted_since(self.db.engine.snapshot()?.as_ref())?;
+        let since = backends::trusted_since(self.db.engine().snapshot()?.as_ref())?;
         let pins = self.db.stats().pins;
         tracing::info!(pins, "upgrading an older volume: building the pin indexes");
         for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
@@ -377,7 +382,7 @@ impl Catalog {
             // changed content records since.
             let mut start = vec![table];
             loop {
-                let page = self.db.engine.snapshot()?.key_page(&start, &[table + 1], PAGE)?;
+                let page = self.db.engine().snapshot()?.key_page(&start, &[table + 1], PAGE)?;
                 let Some(last) = page.last() else { break };
                 self.db.run(|tx| {
                     page.iter().for_each(|key| tx.inner.delete(key));
@@ -389,7 +394,7 @@ impl Catalog {
         let mut start = vec![keys::CONTENT];
         let mut counted = StatsDelta::default();
         loop {
-            let page = self.db.engine.snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
+            let page = self.db.engine().snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
             let Some(last) = page.last() else { return Ok(counted) };
             let records = self.db.run(|tx| {
                 let mut records = Vec::new();
@@ -398,7 +403,7 @@ impl Catalog {
                     let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
                     let Ok(root) = Cid::try_from(&key[1..]) else { continue };
                     let row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();
-                    tx.index_pin(&root, (None, None), (Some(&record), row.as_ref()));
+                    index_pin(tx, &root, (None, None), (Some(&record), row.as_ref()));
                     records.push(record);
                 }
                 Ok(records)

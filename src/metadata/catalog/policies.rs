@@ -15,14 +15,12 @@ fn key(number: u32) -> Vec<u8> {
     [&[keys::POLICY], number.to_be_bytes().as_slice()].concat()
 }
 
-impl Tx<'_> {
-    /// Requests a walk that applies the effective policy to a file, or to every file below a
-    /// directory.
-    pub(crate) fn request_walk(&mut self, ino: Ino) {
-        // Each request gets a fresh token, so that a walk that started earlier cannot complete it.
-        let token = fastrand::u64(..);
-        self.inner.put(&keys::number(keys::WALK, ino.0), &encode(&token));
-    }
+/// Requests a walk that applies the effective policy to a file, or to every file below a
+/// directory.
+pub(crate) fn request_walk(tx: &mut Tx<'_>, ino: Ino) {
+    // Each request gets a fresh token, so that a walk that started earlier cannot complete it.
+    let token = fastrand::u64(..);
+    tx.inner.put(&keys::number(keys::WALK, ino.0), &encode(&token));
 }
 
 component! {
@@ -34,7 +32,7 @@ component! {
 
 impl PolicyRows {
     fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.db.engine.snapshot()?.below(&[table])
+        self.db.engine().snapshot()?.below(&[table])
     }
 
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>> {
@@ -62,14 +60,14 @@ impl PolicyRows {
             let inode = InodeRecord { policy: text.to_owned(), ..before.clone() };
             tx.delta.inode(Some(&before), Some(&inode));
             tx.put_inode(ino, &inode);
-            tx.request_walk(ino);
+            request_walk(tx, ino);
             Ok(inode)
         })
     }
 
     pub fn request_walk(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| {
-            tx.request_walk(ino);
+            request_walk(tx, ino);
             Ok(())
         })
     }
@@ -93,7 +91,7 @@ impl PolicyRows {
     }
 
     pub fn noted_policies(&self) -> Result<Option<u64>> {
-        let row = self.db.engine.get(keys::POLICIES)?;
+        let row = self.db.engine().get(keys::POLICIES)?;
         row.map(|value| decode(keys::POLICIES, &value)).transpose()
     }
 
@@ -122,7 +120,7 @@ impl PolicyRows {
         &self,
         visit: &mut dyn FnMut(Ino, &InodeRecord) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.db.engine.snapshot()?.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
+        self.db.engine().snapshot()?.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
             Ok(visit(Ino(keys::number_in(key).unwrap_or_default()), &decode(key, value)?))
         })
     }

@@ -15,18 +15,16 @@ fn leaf_key(ino: Ino, leaf: u64) -> Vec<u8> {
     keys::under(keys::STAGED, ino, &leaf.to_be_bytes())
 }
 
-impl Tx<'_> {
-    /// Removes the staged record and its bitmaps.
-    pub(crate) fn remove_staged(&mut self, ino: Ino) -> Result<()> {
-        let header = keys::number(keys::STAGED, ino.0);
-        // Most files have no staged record, and a point lookup is cheaper than a scan.
-        if self.inner.get(&header)?.is_some() {
-            for (key, _) in self.below(&header)? {
-                self.inner.delete(&key);
-            }
+/// Removes the staged record and its bitmaps.
+pub(crate) fn remove_staged(tx: &mut Tx<'_>, ino: Ino) -> Result<()> {
+    let header = keys::number(keys::STAGED, ino.0);
+    // Most files have no staged record, and a point lookup is cheaper than a scan.
+    if tx.inner.get(&header)?.is_some() {
+        for (key, _) in tx.below(&header)? {
+            tx.inner.delete(&key);
         }
-        Ok(())
     }
+    Ok(())
 }
 
 component! {
@@ -82,13 +80,13 @@ impl StagedRows {
     }
 
     pub fn delete_staged(&self, ino: Ino) -> Result<()> {
-        self.db.run(|tx| tx.remove_staged(ino))
+        self.db.run(|tx| remove_staged(tx, ino))
     }
 
     /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
     /// the leaf has no row, and `None` if there is no staged record.
     pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>> {
-        let snapshot = self.db.engine.snapshot()?;
+        let snapshot = self.db.engine().snapshot()?;
         if snapshot.get(&keys::number(keys::STAGED, ino.0))?.is_none() {
             return Ok(None);
         }
@@ -97,7 +95,7 @@ impl StagedRows {
 
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>> {
         let mut found = Vec::new();
-        self.db.engine.snapshot()?.each(&[keys::STAGED], |key, value| {
+        self.db.engine().snapshot()?.each(&[keys::STAGED], |key, value| {
             if keys::second_number_in(key) == Some(leaf) {
                 found.push((leaf, value.to_vec()));
             }
@@ -107,7 +105,7 @@ impl StagedRows {
 
     pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>> {
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
-        self.db.engine.snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
+        self.db.engine().snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
             let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
             match (keys::second_number_in(key), records.last_mut()) {
                 (Some(leaf), Some((last, record))) if *last == ino => {

@@ -7,25 +7,31 @@
 use std::collections::{BTreeMap, HashSet};
 use std::iter::Peekable;
 use std::path::Path;
+use std::sync::Arc;
 
 use super::change::Change;
 use super::dirty_marks::change_of;
 use super::read::{Rows, read_table};
 use super::restore::Loader;
 use super::tables::Table;
-use crate::metadata::catalog::notes::{Note, NoteRecord};
-use crate::metadata::database::{OpenTransaction, SideEffects, Tx};
+use crate::metadata::catalog::backends::count_content;
+use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
+use crate::metadata::catalog::pins::index_pin;
+use crate::metadata::database::{Database, OpenTransaction, SideEffects, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::journal::chain::Chain;
 use crate::metadata::keys;
-use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
+use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::records::{
     ContentRecord, DentryRecord, InodeRecord, OrderRecord, QueueRecord, encode,
 };
+use crate::metadata::restore_points::manage::RestorePoints;
 use crate::metadata::restore_points::records::OWNER;
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, Name};
 
 /// Larger updates use a bulk transaction, which is sorted on disk.
@@ -73,7 +79,7 @@ pub(crate) struct TreeUpdate<'u> {
 
 /// An update that is ready to become visible.
 pub(crate) struct PreparedUpdate<'n> {
-    loader: &'n Loader,
+    updater: &'n TreeUpdater,
     begun: OpenTransaction<'n>,
     effects: SideEffects,
     changes_points: bool,
@@ -83,11 +89,11 @@ impl PreparedUpdate<'_> {
     /// # Errors
     /// `Contended` if one of its rows has changed since it was prepared.
     pub fn commit(self) -> Result<()> {
-        let Self { loader, begun, effects, changes_points } = self;
-        if loader.db.commit(&mut loader.db.commit_state.lock(), begun, &effects)? != Commit::Done {
+        let Self { updater, begun, effects, changes_points } = self;
+        if updater.db.commit(&mut updater.db.lock(), begun, &effects)? != Commit::Done {
             return Err(MetadataError::Contended);
         }
-        if changes_points { loader.points.load() } else { Ok(()) }
+        if changes_points { updater.points.load() } else { Ok(()) }
     }
 }
 
@@ -218,8 +224,8 @@ impl RowWriter<'_, '_> {
             self.tx.delta.queue(queued.as_ref(), None);
             self.set(&queue_key, None);
         }
-        self.tx.count_content(old.as_ref(), new.as_ref())?;
-        self.tx.index_pin(root, (old.as_ref(), queued.as_ref()), (new.as_ref(), None));
+        count_content(self.tx, old.as_ref(), new.as_ref())?;
+        index_pin(self.tx, root, (old.as_ref(), queued.as_ref()), (new.as_ref(), None));
         self.set(key, new.as_ref().map(encode).as_deref());
         Ok(())
     }
@@ -236,7 +242,7 @@ impl RowWriter<'_, '_> {
 
     /// Writes the differences between the tree and a base, except for the rows in `newer`.
     fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<()> {
-        let engine = self.tx.db.engine.as_ref();
+        let engine = self.tx.db.engine().as_ref();
         for (prefix, table) in TABLES {
             let mut theirs = BaseRows(read_table(base, table)?.peekable());
             let mut last = Vec::new();
@@ -287,16 +293,33 @@ impl RowWriter<'_, '_> {
     }
 }
 
-impl Loader {
+component! {
+    /// Applies the writer's changes to a follower's tree.
+    pub(crate) struct TreeUpdater(
+        db: &Arc<Database>,
+        notes: &Arc<Notes>,
+        quota: &Arc<QuotaManager>,
+        points: &Arc<RestorePoints>,
+        loader: &Arc<Loader>,
+    ) {
+        db: Arc<Database> = Arc::clone(db),
+        notes: Arc<Notes> = Arc::clone(notes),
+        quota: Arc<QuotaManager> = Arc::clone(quota),
+        points: Arc<RestorePoints> = Arc::clone(points),
+        loader: Arc<Loader> = Arc::clone(loader),
+    }
+}
+
+impl TreeUpdater {
     /// Prepares an update. `changing` is called for each inode whose attributes it may change.
     pub fn prepare_update(
         &self,
         update: &TreeUpdate<'_>,
         changing: &dyn Fn(Ino),
     ) -> Result<PreparedUpdate<'_>> {
-        self.db.engine.admit()?;
+        self.db.engine().admit()?;
         let is_large = update.base.is_some() || update.rows.rows.len() > MAX_LOGGED_ROWS;
-        let mut begun = if is_large { self.begin_bulk()? } else { self.db.begin()? };
+        let mut begun = if is_large { self.db.begin_bulk()? } else { self.db.begin()? };
         let has_queue = self.db.stats().queued > 0;
         let (changes_points, effects) = self.db.attempt(&mut begun, &mut |tx| {
             // The writer's rows include the versions that its restore points keep.
@@ -312,7 +335,7 @@ impl Loader {
             };
             writer.apply(update).map(|()| writer.changes_points)
         })?;
-        Ok(PreparedUpdate { loader: self, begun, effects, changes_points })
+        Ok(PreparedUpdate { updater: self, begun, effects, changes_points })
     }
 
     /// Sets the newest checkpoint that was started, which may be lower than before.
@@ -328,7 +351,7 @@ impl Loader {
     pub fn make_writable(&self, ino_gap: u64) -> Result<()> {
         if self.notes.read::<bool>(&Note::StaleLinks)?.is_some() {
             self.delete_parent_rows()?;
-            self.count_links()?;
+            self.loader.count_links()?;
         }
         self.quota.recount_quotas()?;
         let points = self.db.restore_points();
@@ -345,7 +368,7 @@ impl Loader {
             }
             Ok(next)
         })?;
-        *self.db.numbers.lock() = next..next;
+        self.db.restart_numbers(next);
         Ok(())
     }
 
@@ -353,7 +376,7 @@ impl Loader {
         let mut start = vec![keys::PARENT];
         loop {
             let mut page =
-                self.db.engine.snapshot()?.key_page(&start, &[keys::PARENT + 1], DELETE_PAGE)?;
+                self.db.engine().snapshot()?.key_page(&start, &[keys::PARENT + 1], DELETE_PAGE)?;
             self.db.run(|tx| {
                 page.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())

@@ -7,18 +7,20 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::change::Change;
 use super::tables::Table;
-use crate::metadata::database::Database;
+use crate::metadata::database::{Database, read_row};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::events::unsealed::EventRows;
 use crate::metadata::journal::tracker::JournalCover;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::metadata::restore_points::records::OWNER;
-use crate::types::macros::component;
 use crate::types::{Cid, Ino, Name};
 
 /// Maximum number of marks held in memory or deleted per transaction.
@@ -76,8 +78,9 @@ fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>> {
     Ok(epochs)
 }
 
-/// Returns the highest epoch that has marks, or `taken` if there is none.
-pub(crate) fn last_epoch(engine: &dyn Engine, taken: u64) -> Result<u64> {
+/// Returns the highest epoch that has marks, or else the first that is not checkpointed.
+pub(crate) fn last_epoch(engine: &dyn Engine) -> Result<u64> {
+    let taken = read_row(engine, keys::MARKS_TAKEN)?.unwrap_or(0);
     Ok(epochs(engine.snapshot()?.as_ref(), taken)?.last().copied().unwrap_or(taken))
 }
 
@@ -119,14 +122,25 @@ fn visit_marked(
     Ok(())
 }
 
-component! {
-    /// Supplies the rows of checkpoints.
-    pub(crate) struct DirtyMarks(db: &Arc<Database>) {
-        db: Arc<Database> = Arc::clone(db),
-    }
+/// Supplies the rows of checkpoints.
+pub(crate) struct DirtyMarks {
+    /// The marks and events that durable checkpoints cover.
+    taken: Mutex<MarkToken>,
+    db: Arc<Database>,
+    events: Arc<EventRows>,
 }
 
 impl DirtyMarks {
+    pub fn open(db: &Arc<Database>, events: &Arc<EventRows>) -> Result<Arc<Self>> {
+        let taken = Mutex::new(MarkToken {
+            epoch: db.row(keys::MARKS_TAKEN)?.unwrap_or(0),
+            events: db.row(keys::EVENTS_TAKEN)?.unwrap_or(0),
+            rows: 0,
+            journal: JournalCover::default(),
+        });
+        Ok(Arc::new(Self { taken, db: Arc::clone(db), events: Arc::clone(events) }))
+    }
+
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
     /// visited once, with its replicas. Events and restore points are not visited.
     pub fn each_row(
@@ -147,7 +161,7 @@ impl DirtyMarks {
                 kinds.push(kind);
             }
         }
-        let snapshot = self.db.engine.snapshot()?;
+        let snapshot = self.db.engine().snapshot()?;
         let mut proceed = true;
         for kind in kinds {
             let start =
@@ -178,18 +192,10 @@ impl DirtyMarks {
         only_marked: bool,
         visit: &mut dyn FnMut(Change) -> Result<()>,
     ) -> Result<MarkToken> {
-        let since = {
-            let commit_state = self.db.commit_state.lock();
-            // A base replaces the preceding deltas, so it must include their events.
-            let taken = if only_marked { commit_state.events_taken } else { 0 };
-            let events = commit_state.events_sealed.max(taken);
-            MarkToken {
-                epoch: commit_state.marks_taken,
-                events,
-                rows: 0,
-                journal: JournalCover::default(),
-            }
-        };
+        let mut since = *self.taken.lock();
+        // A base replaces the preceding deltas, so it must include their events.
+        let taken = if only_marked { since.events } else { 0 };
+        since.events = self.events.event_numbers().start.max(taken);
         self.take_rows(&since, only_marked, visit)
     }
 
@@ -209,17 +215,17 @@ impl DirtyMarks {
         only_marked: bool,
         visit: &mut dyn FnMut(Change) -> Result<()>,
     ) -> Result<MarkToken> {
+        // Read before the snapshot, which then has every event below this number.
+        let events = self.events.event_numbers().end;
         let (mut snapshot, mut token) = {
-            let mut commit_state = self.db.commit_state.lock();
-            // Changes after this snapshot are marked in the next epoch.
-            commit_state.epoch += 1;
+            let mut commit_state = self.db.lock();
             let token = MarkToken {
-                epoch: commit_state.epoch,
-                events: commit_state.event,
+                epoch: commit_state.next_epoch(),
+                events,
                 rows: 0,
-                journal: self.db.journal.lock().snapshot(),
+                journal: self.db.journal().snapshot(),
             };
-            (self.db.engine.snapshot()?, token)
+            (self.db.engine().snapshot()?, token)
         };
         let mut rows = 0;
         let mut count = |change| {
@@ -232,10 +238,10 @@ impl DirtyMarks {
         } else {
             drop(snapshot);
             let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
-            scan_in_batches(self.db.engine.as_ref(), &tables, &mut |key, value| {
+            scan_in_batches(self.db.engine().as_ref(), &tables, &mut |key, value| {
                 change_of(key, Some(value))?.map_or(Ok(()), &mut count)
             })?;
-            snapshot = self.db.engine.snapshot()?;
+            snapshot = self.db.engine().snapshot()?;
         }
         let reader = snapshot.as_ref();
         crate::metadata::events::unsealed::between(
@@ -246,7 +252,7 @@ impl DirtyMarks {
         )?;
         token.rows = rows;
         drop(snapshot);
-        self.db.engine.persist()?;
+        self.db.engine().persist()?;
         Ok(token)
     }
 
@@ -262,16 +268,15 @@ impl DirtyMarks {
     }
 
     pub fn noted_checkpoint(&self) -> Result<u64> {
-        let value = self.db.engine.get(keys::CHECKPOINT)?;
-        value.map_or(Ok(0), |value| decode(keys::CHECKPOINT, &value))
+        Ok(self.db.row(keys::CHECKPOINT)?.unwrap_or(0))
     }
 
     /// Clears the marks covered by `token`. Call this once the checkpoint is durable. Rows that
     /// changed again are marked in a later epoch and stay dirty.
     pub fn clear_marks(&self, token: &MarkToken) -> Result<()> {
-        let taken = self.db.commit_state.lock().marks_taken;
+        let taken = self.taken.lock().epoch;
         let end = keys::number(keys::MARK, token.epoch);
-        if !self.db.engine.expire(&[keys::MARK], &end) {
+        if !self.db.engine().expire(&[keys::MARK], &end) {
             self.delete_marks(keys::number(keys::MARK, taken), &end)?;
         }
         self.db.run(|tx| {
@@ -279,15 +284,15 @@ impl DirtyMarks {
             tx.inner.put(keys::EVENTS_TAKEN, &encode(&token.events));
             Ok(())
         })?;
-        let mut commit_state = self.db.commit_state.lock();
-        commit_state.marks_taken = commit_state.marks_taken.max(token.epoch);
-        commit_state.events_taken = commit_state.events_taken.max(token.events);
+        let mut taken = self.taken.lock();
+        taken.epoch = taken.epoch.max(token.epoch);
+        taken.events = taken.events.max(token.events);
         Ok(())
     }
 
     fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<()> {
         loop {
-            let mut page = self.db.engine.snapshot()?.key_page(&start, end, PAGE)?;
+            let mut page = self.db.engine().snapshot()?.key_page(&start, end, PAGE)?;
             // Marks of past epochs are never written again, so these deletions cannot conflict.
             self.db.run(|tx| {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
@@ -301,29 +306,21 @@ impl DirtyMarks {
     }
 
     pub fn has_marks(&self) -> Result<bool> {
-        let taken = {
-            let commit_state = self.db.commit_state.lock();
-            MarkToken {
-                epoch: commit_state.marks_taken,
-                events: commit_state.events_taken,
-                rows: 0,
-                journal: JournalCover::default(),
-            }
-        };
+        let taken = *self.taken.lock();
         self.has_changed_since(&taken)
     }
 
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool> {
-        let events = self.db.commit_state.lock().event > token.events;
-        Ok(events || next_epoch(self.db.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
+        let events = self.events.event_numbers().end > token.events;
+        Ok(events || next_epoch(self.db.engine().snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
     /// and before the snapshot of `until` if one is given. Events, replica states and restore points
     /// do not count.
     pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool> {
-        let taken = self.db.commit_state.lock().marks_taken;
-        let snapshot = self.db.engine.snapshot()?;
+        let taken = self.taken.lock().epoch;
+        let snapshot = self.db.engine().snapshot()?;
         for epoch in epochs(snapshot.as_ref(), taken)? {
             if until.is_some_and(|token| epoch >= token.epoch) {
                 break;
@@ -340,10 +337,10 @@ impl DirtyMarks {
     }
 
     pub fn mark_count(&self) -> Result<u64> {
-        let taken = self.db.commit_state.lock().marks_taken;
+        let taken = self.taken.lock().epoch;
         let mut count = 0;
         let start = keys::number(keys::MARK, taken);
-        self.db.engine.snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
+        self.db.engine().snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
             count += 1;
             ControlFlow::Continue(())
         })?;

@@ -7,10 +7,10 @@
 //! This module tracks changed rows, writes and reads the files, and restores rows from them. The
 //! checkpointer decides when to write a checkpoint and where to replicate it.
 
-mod apply;
+pub(super) mod apply;
 pub(super) mod change;
 pub(super) mod dirty_marks;
-mod json_rows;
+pub(super) mod json_rows;
 mod manifest;
 mod merge;
 mod read;
@@ -20,7 +20,7 @@ pub(super) mod tables;
 mod write;
 
 pub(crate) use self::apply::{PreparedUpdate, RowSet, TreeUpdate};
-pub(crate) use self::json_rows::{decode_rows, encode_row};
+pub(crate) use self::json_rows::decode_rows;
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
 pub(crate) use self::merge::MergedDeltas;
 pub(crate) use self::read::read_table_in_batches;

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use super::change::Change;
-use crate::metadata::catalog::contents::ContentChange;
-use crate::metadata::catalog::notes::Notes;
+use crate::metadata::catalog::backends::count_content;
+use crate::metadata::catalog::pins::index_pin;
+use crate::metadata::catalog::references::{ContentChange, update_content};
 use crate::metadata::catalog::stats::StatsDelta;
-use crate::metadata::database::{Database, OpenTransaction, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Commit;
-use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::error::Result;
+use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::journal::chains::Chains;
 use crate::metadata::keys;
 use crate::metadata::namespace::quota::manage::QuotaManager;
-use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::restore_points::manage::RestorePoints;
 use crate::types::macros::component;
@@ -30,16 +30,14 @@ component! {
     /// Loads checkpoints and journal records.
     pub(crate) struct Loader(
         db: &Arc<Database>,
-        notes: &Arc<Notes>,
         chains: &Arc<Chains>,
         quota: &Arc<QuotaManager>,
         points: &Arc<RestorePoints>,
     ) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
-        pub(super) notes: Arc<Notes> = Arc::clone(notes),
-        pub(super) chains: Arc<Chains> = Arc::clone(chains),
-        pub(super) quota: Arc<QuotaManager> = Arc::clone(quota),
-        pub(super) points: Arc<RestorePoints> = Arc::clone(points),
+        db: Arc<Database> = Arc::clone(db),
+        chains: Arc<Chains> = Arc::clone(chains),
+        quota: Arc<QuotaManager> = Arc::clone(quota),
+        points: Arc<RestorePoints> = Arc::clone(points),
     }
 }
 
@@ -73,7 +71,7 @@ impl Loader {
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             Ok(())
         })?;
-        *self.db.numbers.lock() = next..next;
+        self.db.restart_numbers(next);
         if linked {
             self.count_links()?;
         }
@@ -84,9 +82,8 @@ impl Loader {
     /// Performs the bulk-insert step of [`Self::load_rows`]. Content records need no other
     /// step, so a separate thread can load them.
     pub fn load_in_bulk(&self, rows: &mut dyn Iterator<Item = Result<Change>>) -> Result<u64> {
-        let mut begun = self.begin_bulk()?;
         let mut count = 0;
-        let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
+        self.db.run_bulk(|tx| {
             for row in &mut *rows {
                 load(tx, &row?)?;
                 tx.marked.clear();
@@ -94,50 +91,35 @@ impl Loader {
             }
             Ok(())
         })?;
-        // Update the counters separately: holding their lock during the bulk commit would block the
-        // other thread.
-        require_committed(begun.inner.commit()?)?;
-        self.db.run(|tx| {
-            tx.delta.clone_from(&changes.delta);
-            Ok(count)
-        })
+        Ok(count)
     }
 
     /// Like `Catalog::update_all_contents`, for a freshly loaded tree that is not in use yet.
     /// Uses a single commit that blocks all others, and marks no rows dirty. Intended for state
     /// that every recovery recomputes.
     pub fn update_loaded_contents(&self, change: &mut ContentChange<'_>) -> Result<u64> {
-        let mut commit_state = self.db.commit_state.lock();
-        let mut begun = self.begin_bulk()?;
+        let mut commit_state = self.db.lock();
         let mut count = 0;
-        let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
+        self.db.run_locked(&mut commit_state, self.db.begin_bulk()?, |tx| {
             let has_queued = tx.first_key_with_prefix(&[keys::QUEUE])?.is_some();
-            scan_in_batches(self.db.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
+            scan_in_batches(self.db.engine().as_ref(), &[keys::CONTENT], &mut |key, value| {
                 let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
                 let row =
                     if has_queued { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
-                tx.update_content(&root, &decode(key, value)?, row.as_ref(), change)?;
+                update_content(tx, &root, &decode(key, value)?, row.as_ref(), change)?;
                 tx.marked.clear();
                 count += 1;
                 Ok(())
             })
         })?;
-        require_committed(self.db.commit(&mut commit_state, begun, &changes)?).map(|()| count)
-    }
-
-    pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>> {
-        Ok(OpenTransaction {
-            generation: self.db.quotas.generation(),
-            points: self.db.restore_points(),
-            inner: self.db.engine.begin_bulk()?,
-        })
+        Ok(count)
     }
 
     /// Counts the names per parent of every inode with several links.
     pub(super) fn count_links(&self) -> Result<()> {
         let mut start = vec![keys::DENTRY];
         loop {
-            let mut page = self.db.engine.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
+            let mut page = self.db.engine().snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
             self.db.run(|tx| {
                 for (key, value) in &page {
                     let dentry: DentryRecord = decode(key, value)?;
@@ -159,14 +141,6 @@ impl Loader {
             start = last;
             start.push(0);
         }
-    }
-}
-
-/// Turns a conflict into an error, for commits that should have no concurrent writers.
-fn require_committed(commit: Commit) -> Result<()> {
-    match commit {
-        Commit::Done => Ok(()),
-        Commit::Conflict => Err(MetadataError::Contended),
     }
 }
 
@@ -193,8 +167,8 @@ fn load(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
             tx.inner.put(&keys::under(keys::XATTR, *ino, name), value);
         }
         Change::Content(root, Some(record)) => {
-            tx.count_content(None, Some(record))?;
-            tx.index_pin(root, (None, None), (Some(record), None));
+            count_content(tx, None, Some(record))?;
+            index_pin(tx, root, (None, None), (Some(record), None));
             tx.put(keys::of_cid(keys::CONTENT, root), record);
         }
         // The reader resolves deletions, and `load_events` handles events.

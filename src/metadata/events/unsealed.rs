@@ -2,16 +2,16 @@
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
 
 use super::record::EventRecord;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::{Commit, Engine, Reader};
+use crate::metadata::engine::traits::{Commit, Reader};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
-use crate::types::macros::component;
 
 /// Maximum number of unsealed events. If sealing keeps failing, the oldest are dropped, which is
 /// acceptable for an audit trail.
@@ -21,20 +21,6 @@ const PAGE: u64 = 4096;
 /// Event numbers skipped after a recovery. The numbers assigned since the checkpoint are unknown,
 /// and a client with a saved cursor would miss events that reused them.
 const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
-
-/// Returns the next event number and the number of unsealed rows. The next number is never one that
-/// a checkpoint or a file has used.
-pub(crate) fn scan_unsealed(engine: &dyn Engine, sealed: u64, taken: u64) -> Result<(u64, u64)> {
-    let mut next = taken.max(sealed);
-    let mut count = 0;
-    let start = keys::number(keys::EVENT, sealed);
-    engine.snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
-        next = keys::number_in(key).map_or(next, |number| next.max(number.saturating_add(1)));
-        count += 1;
-        ControlFlow::Continue(())
-    })?;
-    Ok((next, count))
-}
 
 /// Returns the keys of the `count` oldest rows, starting at event `from`.
 fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>> {
@@ -58,14 +44,39 @@ pub(crate) fn between(
     })
 }
 
-component! {
-    /// The events that are not sealed into a file yet.
-    pub(crate) struct EventRows(db: &Arc<Database>) {
-        db: Arc<Database> = Arc::clone(db),
-    }
+struct Numbers {
+    next: u64,
+    /// The first event that is not sealed into a file.
+    sealed: u64,
+    rows: u64,
+}
+
+/// The events that are not sealed into a file yet.
+pub(crate) struct EventRows {
+    /// Lock order: before the commit lock.
+    numbers: Mutex<Numbers>,
+    db: Arc<Database>,
 }
 
 impl EventRows {
+    /// Counts the rows. The next number is never one that a checkpoint or a file has used.
+    pub fn open(db: &Arc<Database>, format: u32) -> Result<Arc<Self>> {
+        let taken: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
+        // Before format 4, an event's row was deleted once it was checkpointed.
+        let legacy_sealed = if format < 4 { taken } else { 0 };
+        let sealed = db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_sealed).max(1);
+        let mut next = taken.max(sealed);
+        let mut rows = 0;
+        let start = keys::number(keys::EVENT, sealed);
+        db.engine().snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
+            next = keys::number_in(key).map_or(next, |number| next.max(number.saturating_add(1)));
+            rows += 1;
+            ControlFlow::Continue(())
+        })?;
+        let numbers = Mutex::new(Numbers { next, sealed, rows });
+        Ok(Arc::new(Self { numbers, db: Arc::clone(db) }))
+    }
+
     pub fn append_event(&self, event: &EventRecord) -> Result<()> {
         self.append_events(std::slice::from_ref(event)).map(drop)
     }
@@ -73,22 +84,22 @@ impl EventRows {
     /// Records events in one transaction, and returns the number of older events dropped to stay
     /// within the limit.
     pub fn append_events(&self, events: &[EventRecord]) -> Result<u64> {
-        self.db.engine.admit()?;
+        self.db.engine().admit()?;
         // Number and commit under one lock, so that a checkpoint's snapshot contains every event
         // below the number that it records.
-        let mut commit_state = self.db.commit_state.lock();
-        let mut inner = self.db.engine.begin()?;
-        let mut next = commit_state.event;
+        let mut numbers = self.numbers.lock();
+        let _commits = self.db.lock();
+        let mut inner = self.db.engine().begin()?;
+        let mut next = numbers.next;
         for event in events {
             inner.put(&keys::number(keys::EVENT, next), &encode(event));
             next += 1;
         }
-        let rows = commit_state.event_rows + events.len() as u64;
-        let excess = rows.saturating_sub(MAX_UNSEALED).min(commit_state.event_rows);
-        let dropped =
-            oldest(self.db.engine.snapshot()?.as_ref(), commit_state.events_sealed, excess)?;
+        let rows = numbers.rows + events.len() as u64;
+        let excess = rows.saturating_sub(MAX_UNSEALED).min(numbers.rows);
+        let dropped = oldest(self.db.engine().snapshot()?.as_ref(), numbers.sealed, excess)?;
         dropped.iter().for_each(|key| inner.delete(key));
-        let mut sealed = commit_state.events_sealed;
+        let mut sealed = numbers.sealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
             sealed = last.saturating_add(1);
             inner.put(keys::EVENTS_SEALED, &encode(&sealed));
@@ -96,10 +107,10 @@ impl EventRows {
         match inner.commit()? {
             Commit::Done => {
                 let dropped = dropped.len() as u64;
-                commit_state.event = next;
-                commit_state.events_sealed = sealed;
-                commit_state.event_rows = rows - dropped;
-                self.db.commits.fetch_add(1, Ordering::Release);
+                numbers.next = next;
+                numbers.sealed = sealed;
+                numbers.rows = rows - dropped;
+                self.db.count_commit();
                 Ok(dropped)
             }
             Commit::Conflict => Err(MetadataError::Contended),
@@ -107,12 +118,12 @@ impl EventRows {
     }
 
     pub fn event_numbers(&self) -> Range<u64> {
-        let commit_state = self.db.commit_state.lock();
-        commit_state.events_sealed..commit_state.event
+        let numbers = self.numbers.lock();
+        numbers.sealed..numbers.next
     }
 
     pub fn event_rows(&self) -> u64 {
-        self.db.commit_state.lock().event_rows
+        self.numbers.lock().rows
     }
 
     pub fn visit_events(
@@ -120,7 +131,7 @@ impl EventRows {
         from: u64,
         visit: &mut dyn FnMut(u64, EventRecord) -> ControlFlow<()>,
     ) -> Result<()> {
-        let snapshot = self.db.engine.snapshot()?;
+        let snapshot = self.db.engine().snapshot()?;
         let sealed = self.event_numbers().start;
         let start = keys::number(keys::EVENT, from.max(sealed));
         snapshot.try_scan(&start, &[keys::EVENT + 1], |key, value| {
@@ -130,22 +141,22 @@ impl EventRows {
 
     pub fn events_sealed(&self, end: u64) -> Result<()> {
         let start = {
-            let mut commit_state = self.db.commit_state.lock();
+            let mut numbers = self.numbers.lock();
             // If the tree was rolled back, skip ahead so that no number is reused.
-            commit_state.event = commit_state.event.max(end);
-            let start = commit_state.events_sealed;
-            commit_state.events_sealed = start.max(end);
+            numbers.next = numbers.next.max(end);
+            let start = numbers.sealed;
+            numbers.sealed = start.max(end);
             start
         };
         let [first, last] = [start, end].map(|number| keys::number(keys::EVENT, number));
-        let page = self.db.engine.snapshot()?.key_page(&first, &last, usize::MAX)?;
+        let page = self.db.engine().snapshot()?.key_page(&first, &last, usize::MAX)?;
         for keys in page.chunks(PAGE as usize) {
             self.db.run(|tx: &mut Tx<'_>| {
                 keys.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
             })?;
-            let mut commit_state = self.db.commit_state.lock();
-            commit_state.event_rows = commit_state.event_rows.saturating_sub(keys.len() as u64);
+            let mut numbers = self.numbers.lock();
+            numbers.rows = numbers.rows.saturating_sub(keys.len() as u64);
         }
         if start < end {
             self.db.run(|tx| {
@@ -183,15 +194,15 @@ impl EventRows {
             count += of_rows().count() as u64;
         }
         let next = next.saturating_add(RECOVERY_NUMBER_GAP);
-        // The next number is persisted by the first event that uses it; see `scan_unsealed`.
+        // The next number is persisted by the first event that uses it; see `open`.
         self.db.run(|tx| {
             tx.inner.put(keys::EVENTS_SEALED, &encode(&sealed));
             Ok(())
         })?;
-        let mut commit_state = self.db.commit_state.lock();
-        commit_state.events_sealed = sealed;
-        commit_state.event = commit_state.event.max(next);
-        commit_state.event_rows = count;
+        let mut numbers = self.numbers.lock();
+        numbers.sealed = sealed;
+        numbers.next = numbers.next.max(next);
+        numbers.rows = count;
         Ok(count)
     }
 }

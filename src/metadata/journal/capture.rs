@@ -1,16 +1,18 @@
 //! Numbers journal records, and reads the rows that changed since the previous one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::chains::Chains;
-use crate::metadata::catalog::notes::{Note, NoteRecord};
+use super::tracker::NextRecord;
+use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
 use crate::metadata::checkpoint::dirty_marks::change_of;
-use crate::metadata::checkpoint::encode_row;
+use crate::metadata::checkpoint::json_rows::encode_row;
+use crate::metadata::database::Database;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
-use crate::metadata::keys;
 use crate::metadata::records::encode;
 use crate::types::WriterId;
+use crate::types::macros::component;
 
 /// With more bytes of rows than this, a checkpoint takes their place.
 const MAX_ROW_BYTES: usize = 2 << 20;
@@ -26,73 +28,70 @@ pub(crate) struct Capture {
     pub rows: Vec<u8>,
 }
 
-impl Chains {
+component! {
+    /// Supplies the numbers and rows of journal records.
+    pub(crate) struct RecordSource(db: &Arc<Database>, notes: &Arc<Notes>) {
+        db: Arc<Database> = Arc::clone(db),
+        notes: Arc<Notes> = Arc::clone(notes),
+    }
+}
+
+impl RecordSource {
     /// Begins a session whose records and checkpoints are numbered above `floor`.
     pub fn start_journal(&self, stream: WriterId, floor: u64) {
-        let mut journal = self.db.journal.lock();
-        (journal.stream, journal.position, journal.keys) = (Some(stream), 0, None);
-        (journal.checkpoint, journal.last_snapshot) = (floor, floor);
+        self.db.journal().start(stream, floor);
     }
 
     /// Returns the sequence for a new checkpoint, which is at least `lowest`.
     pub fn reserve_checkpoint(&self, lowest: u64) -> u64 {
-        let mut journal = self.db.journal.lock();
-        journal.checkpoint = lowest.max(journal.position + 1);
-        journal.checkpoint
+        self.db.journal().reserve_checkpoint(lowest)
     }
 
     /// Returns the sequence of this session's last record, or 0.
     pub fn journal_position(&self) -> u64 {
-        self.db.journal.lock().position
+        self.db.journal().position()
     }
 
     /// Returns the age of the oldest file change that no record or checkpoint has.
     pub fn uncaptured_age(&self) -> Option<Duration> {
-        self.db.journal.lock().uncaptured_age()
+        self.db.journal().uncaptured_age()
     }
 
     /// Returns the age of the oldest file change after the record or checkpoint `replicated`.
     pub fn change_lag(&self, replicated: u64) -> Duration {
-        self.db.journal.lock().lag(replicated)
+        self.db.journal().lag(replicated)
     }
 
     /// Captures the next record, without the rows that checkpoint `held` contains. Unless `force` is
     /// set, changes to replica records alone need no record. Persist the engine before sending the
     /// record, and allow one caller at a time.
     pub fn capture_record(&self, held: u64, force: bool) -> Result<Capture, MetadataError> {
-        self.db.engine.admit()?;
-        let commit_state = self.db.commit_state.lock();
-        let mut journal = self.db.journal.lock();
-        let previous = journal.position;
-        let sequence = previous.max(journal.checkpoint) + 1;
-        journal.anchor = journal.keys.as_ref().map_or(sequence, |_| journal.anchor.max(held));
-        let mut capture = Capture { sequence, previous, anchor: journal.anchor, rows: Vec::new() };
-        if let Some(changed) = &mut journal.keys {
-            changed.retain(|_, checkpoint| *checkpoint >= held);
-            if !force && changed.keys().all(|key| key.first() == Some(&keys::CONTENT)) {
-                return Ok(Capture { sequence: previous, ..capture });
-            }
+        self.db.engine().admit()?;
+        let commit_state = self.db.lock();
+        let mut journal = self.db.journal();
+        let NextRecord { sequence, previous, anchor, keys } = journal.next_record(held, force);
+        let mut capture = Capture { sequence, previous, anchor, rows: Vec::new() };
+        if sequence == previous {
+            return Ok(capture);
         }
         // From here on, a failure leaves a gap in the stream, which readers and writers detect.
-        (journal.position, journal.last_snapshot) = (sequence, sequence);
-        let changed = journal.keys.replace([].into()).unwrap_or_default();
-        let version = serde_json::json!({ "writer": journal.stream, "sequence": sequence });
+        let version = serde_json::json!({ "writer": journal.stream(), "sequence": sequence });
         let note = encode(&NoteRecord { json: version.to_string().into_bytes() });
-        let mut tx = self.db.engine.begin()?;
+        let mut tx = self.db.engine().begin()?;
         tx.put(&Note::LastRecord.key(), &note);
         tx.put(&Note::Covered.key(), &note);
         if tx.commit()? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
-        journal.is_covered = true;
-        let snapshot = self.db.engine.snapshot()?;
+        journal.note_covered();
+        let snapshot = self.db.engine().snapshot()?;
         drop((journal, commit_state));
-        for key in changed.keys() {
+        for key in &keys {
             if let Some(change) = change_of(key, snapshot.get(key)?.as_deref())? {
                 encode_row(&change, &mut capture.rows)?;
             }
             if capture.rows.len() > MAX_ROW_BYTES {
-                self.db.journal.lock().anchor = sequence;
+                self.db.journal().require_checkpoint(sequence);
                 return Ok(Capture { anchor: sequence, rows: Vec::new(), ..capture });
             }
         }
@@ -102,7 +101,7 @@ impl Chains {
     /// Notes that `version` contains every file change of a tree that is not in use yet.
     pub fn note_covered(&self, version: &impl serde::Serialize) -> Result<(), MetadataError> {
         self.notes.write(&Note::Covered, version)?;
-        self.db.journal.lock().is_covered = true;
+        self.db.journal().note_covered();
         Ok(())
     }
 }

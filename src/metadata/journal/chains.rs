@@ -1,77 +1,30 @@
-//! Reads and writes the rows of patch chains.
+//! Starts, lists and releases the patch chains of files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::chain::{CHAINS, Chain};
-use crate::metadata::catalog::notes::{Note, Notes};
+use super::chain_rows::{chain_of, set_chain, supersede_chain};
+use crate::metadata::catalog::notes::Note;
 use crate::metadata::catalog::staged::StagedRows;
-use crate::metadata::database::{Database, Tx};
+use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
-use crate::metadata::records::{InodeRecord, StagedRecord, damaged, encode};
+use crate::metadata::records::{StagedRecord, encode};
 use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Timestamp, cid};
-
-impl Tx<'_> {
-    pub(in crate::metadata) fn chain(&self, ino: Ino) -> Result<Option<Chain>> {
-        // Most files have no chain, and need no lookup in the engine.
-        if !self.db.journal.lock().chains.contains_key(&ino) {
-            return Ok(None);
-        }
-        let key = Chain::key(ino);
-        self.inner.get(&key)?.map(|value| Chain::decode(&key, &value)).transpose()
-    }
-
-    fn set_chain(&mut self, ino: Ino, chain: Option<Chain>) -> Result<()> {
-        let key = Chain::key(ino);
-        match chain.as_ref().map(serde_json::to_vec) {
-            Some(json) => self.inner.put(&key, &json.map_err(|e| damaged(&key, e.to_string()))?),
-            None => self.inner.delete(&key),
-        }
-        self.marked.push(key);
-        self.journal.chains.push((ino, chain));
-        Ok(())
-    }
-
-    /// Lets recovery fall back on the chain of a file that `ino` replaces by rename.
-    pub(in crate::metadata) fn inherit_chain(&mut self, ino: Ino, replaced: Ino) -> Result<()> {
-        let Some(chain) = self.chain(replaced)? else { return Ok(()) };
-        let inode = self.inode(ino)?;
-        if inode.kind == FileKind::File
-            && self.chain(ino)?.is_none()
-            && self.settled_content(&inode)?.is_none()
-        {
-            self.set_chain(ino, Some(Chain { version: None, ..chain }))?;
-        }
-        Ok(())
-    }
-
-    /// Keeps recovery from falling back on content that is older than a chain that is ending. A
-    /// newer content does that by itself once it is replicated, but an empty file does not.
-    fn supersede_chain(&mut self, ino: Ino, chain: &Chain) -> Result<()> {
-        let inode = self.get::<InodeRecord>(&keys::inode(ino))?;
-        if let Some(inode) = inode.filter(|one| one.content.is_none() && chain.is_sealed(one)) {
-            self.put_inode(ino, &InodeRecord { former: Some(cid::of_nothing()), ..inode });
-            self.journal.unchanged.insert(ino.0);
-        }
-        Ok(())
-    }
-}
+use crate::types::{Ino, Timestamp};
 
 component! {
-    /// The files' chains of patches, and the changes that the next journal record takes.
+    /// The files' chains of patches.
     pub(crate) struct Chains(
         db: &Arc<Database>,
         tree: &Arc<Tree>,
-        notes: &Arc<Notes>,
         staging: &Arc<StagedRows>,
     ) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
+        db: Arc<Database> = Arc::clone(db),
         tree: Arc<Tree> = Arc::clone(tree),
-        pub(super) notes: Arc<Notes> = Arc::clone(notes),
         staging: Arc<StagedRows> = Arc::clone(staging),
     }
 }
@@ -79,42 +32,42 @@ component! {
 impl Chains {
     pub fn open_journal(&self) -> Result<()> {
         let mut rows = Vec::new();
-        self.db.engine.snapshot()?.each(CHAINS, |key, value| {
+        self.db.engine().snapshot()?.each(CHAINS, |key, value| {
             rows.extend(
                 Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
             );
         })?;
         let chains = rows.into_iter().collect::<Result<_, _>>()?;
-        let is_covered = self.db.engine.get(&Note::Covered.key())?.is_some();
-        let mut journal = self.db.journal.lock();
-        (journal.chains, journal.is_covered) = (chains, is_covered);
+        let is_covered = self.db.engine().get(&Note::Covered.key())?.is_some();
+        self.db.journal().load(chains, is_covered);
         Ok(())
     }
 
     pub fn all(&self) -> BTreeMap<Ino, Chain> {
-        self.db.journal.lock().chains.clone()
+        self.db.journal().chains().clone()
     }
 
     pub fn get(&self, ino: Ino) -> Option<Chain> {
-        self.db.journal.lock().chains.get(&ino).cloned()
+        self.db.journal().chains().get(&ino).cloned()
     }
 
     pub fn count(&self) -> usize {
-        self.db.journal.lock().chains.len()
+        self.db.journal().chains().len()
     }
 
     /// Returns the record after which the oldest chain of this session begins.
     pub fn oldest(&self) -> Option<u64> {
-        self.db.journal.lock().oldest_chain()
+        self.db.journal().oldest_chain()
     }
 
     /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.
     pub fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>> {
-        let (own, mut found) = (self.db.journal.lock().stream, BTreeMap::new());
+        let own = self.db.journal().stream();
+        let mut found = BTreeMap::new();
         for (ino, chain) in self.all() {
             // In this order, a concurrent commit is seen by one of the two lookups.
             if Some(chain.stream) != own
-                && self.db.engine.get(&keys::number(keys::STAGED, ino.0))?.is_none()
+                && self.db.engine().get(&keys::number(keys::STAGED, ino.0))?.is_none()
                 && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
             {
                 found.insert(ino, chain);
@@ -142,10 +95,10 @@ impl Chains {
     /// Starts or extends a file's chain.
     pub fn put(&self, ino: Ino, chain: &Chain) -> Result<()> {
         self.db.run(|tx| {
-            if let Some(old) = tx.chain(ino)?.filter(|old| old.id != chain.id) {
-                tx.supersede_chain(ino, &old)?;
+            if let Some(old) = chain_of(tx, ino)?.filter(|old| old.id != chain.id) {
+                supersede_chain(tx, ino, &old)?;
             }
-            tx.set_chain(ino, Some(chain.clone()))
+            set_chain(tx, ino, Some(chain.clone()))
         })
     }
 
@@ -156,7 +109,8 @@ impl Chains {
             if let Some(staged) = tx.get::<StagedRecord>(&key)? {
                 tx.inner.put(&key, &encode(&StagedRecord { mtime, ..staged }));
             }
-            tx.chain(ino)?.map_or(Ok(()), |chain| tx.set_chain(ino, Some(Chain { mtime, ..chain })))
+            chain_of(tx, ino)?
+                .map_or(Ok(()), |chain| set_chain(tx, ino, Some(Chain { mtime, ..chain })))
         })
     }
 
@@ -167,9 +121,9 @@ impl Chains {
         }
         self.db.run(|tx| {
             for (ino, chain) in chains {
-                if tx.chain(*ino)?.as_ref() == Some(chain) {
-                    tx.supersede_chain(*ino, chain)?;
-                    tx.set_chain(*ino, None)?;
+                if chain_of(tx, *ino)?.as_ref() == Some(chain) {
+                    supersede_chain(tx, *ino, chain)?;
+                    set_chain(tx, *ino, None)?;
                 }
             }
             Ok(())

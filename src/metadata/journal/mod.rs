@@ -3,5 +3,6 @@
 
 pub(super) mod capture;
 pub(super) mod chain;
+pub(super) mod chain_rows;
 pub(super) mod chains;
 pub(super) mod tracker;

@@ -28,27 +28,97 @@ pub(crate) struct JournalCover {
 /// Lock order: after the commit lock.
 #[derive(Default)]
 pub(crate) struct Tracker {
-    pub stream: Option<WriterId>,
+    stream: Option<WriterId>,
     /// The last record of this session, or 0.
-    pub position: u64,
+    position: u64,
     /// The last checkpoint that was started.
-    pub checkpoint: u64,
+    checkpoint: u64,
     /// The record or checkpoint that last read the tree.
-    pub last_snapshot: u64,
+    last_snapshot: u64,
     /// The oldest checkpoint to which the next record can be applied.
-    pub anchor: u64,
+    anchor: u64,
     /// The rows changed since the last record, each with `checkpoint` as of its change. `None` before
     /// the first record and after an overflow.
-    pub keys: Option<HashMap<Vec<u8>, u64>>,
+    keys: Option<HashMap<Vec<u8>, u64>>,
     /// The time of the first file change after each `last_snapshot`.
     change_times: VecDeque<(u64, Instant)>,
     /// Whether the note `Covered` exists.
-    pub is_covered: bool,
+    is_covered: bool,
     /// A copy of the chain rows.
-    pub chains: BTreeMap<Ino, Chain>,
+    chains: BTreeMap<Ino, Chain>,
+}
+
+/// The numbers of a journal record, and the keys of its rows.
+pub(super) struct NextRecord {
+    pub sequence: u64,
+    pub previous: u64,
+    pub anchor: u64,
+    pub keys: Vec<Vec<u8>>,
 }
 
 impl Tracker {
+    pub(super) fn load(&mut self, chains: BTreeMap<Ino, Chain>, is_covered: bool) {
+        self.chains = chains;
+        self.is_covered = is_covered;
+    }
+
+    pub(super) fn start(&mut self, stream: WriterId, floor: u64) {
+        self.stream = Some(stream);
+        self.position = 0;
+        self.keys = None;
+        self.checkpoint = floor;
+        self.last_snapshot = floor;
+    }
+
+    pub fn stream(&self) -> Option<WriterId> {
+        self.stream
+    }
+
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    pub fn chains(&self) -> &BTreeMap<Ino, Chain> {
+        &self.chains
+    }
+
+    pub fn is_covered(&self) -> bool {
+        self.is_covered
+    }
+
+    pub(super) fn note_covered(&mut self) {
+        self.is_covered = true;
+    }
+
+    pub(super) fn reserve_checkpoint(&mut self, lowest: u64) -> u64 {
+        self.checkpoint = lowest.max(self.position + 1);
+        self.checkpoint
+    }
+
+    /// Advances to the next record, without the rows that checkpoint `held` contains. If none is
+    /// needed, its sequence equals the previous one.
+    pub(super) fn next_record(&mut self, held: u64, force: bool) -> NextRecord {
+        let previous = self.position;
+        let sequence = previous.max(self.checkpoint) + 1;
+        let anchor = self.keys.as_ref().map_or(sequence, |_| self.anchor.max(held));
+        self.anchor = anchor;
+        if let Some(changed) = &mut self.keys {
+            changed.retain(|_, checkpoint| *checkpoint >= held);
+            if !force && changed.keys().all(|key| key.first() == Some(&keys::CONTENT)) {
+                return NextRecord { sequence: previous, previous, anchor, keys: Vec::new() };
+            }
+        }
+        self.position = sequence;
+        self.last_snapshot = sequence;
+        let keys = self.keys.replace([].into()).unwrap_or_default().into_keys().collect();
+        NextRecord { sequence, previous, anchor, keys }
+    }
+
+    /// Notes that record `sequence` omits its rows, so that later ones need a newer checkpoint.
+    pub(super) fn require_checkpoint(&mut self, sequence: u64) {
+        self.anchor = sequence;
+    }
+
     pub fn committed(&mut self, marked: &[Vec<u8>], effects: &JournalEffects) {
         for (ino, chain) in &effects.chains {
             match chain {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use super::view::TreeView;
-use crate::metadata::catalog::contents::ContentCommit;
+use crate::metadata::catalog::references::ContentCommit;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::Result;
 use crate::metadata::keys;

@@ -2,8 +2,12 @@
 
 use std::sync::Arc;
 
-use super::flags::overriding_flags;
+use super::flags::{flags_of, overriding_flags};
+use super::inodes::reap;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
+use super::quota::charge::{charge_move, charge_new, charge_orphan, quotas_in, quotas_of};
+use super::quota::ledger::QuotaChain;
+use super::quota::records::orphan_row;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
@@ -92,7 +96,7 @@ pub(super) fn inherit(
     ino: Ino,
     node: &NewNode,
 ) -> Result<InodeRecord> {
-    tx.flags(parent, directory)?.permit_addition()?;
+    flags_of(tx, parent, directory)?.permit_addition()?;
     let mut inode = new_inode(node);
     inode.parent = parent;
     if directory.mode & SETGID != 0 {
@@ -186,12 +190,12 @@ pub(super) fn unlink_inode(
     now: Timestamp,
 ) -> Result<Removed> {
     let mut inode = tx.inode(ino)?;
-    tx.flags(ino, &inode)?.permit_change()?;
+    flags_of(tx, ino, &inode)?.permit_change()?;
     let stored = inode.clone();
     inode.ctime = now;
     if inode.kind == FileKind::Directory || inode.nlink <= 1 {
         inode.nlink = 0;
-        tx.charge_orphan(ino, &stored)?;
+        charge_orphan(tx, ino, &stored)?;
     } else {
         inode.nlink -= 1;
         let left = count_link(tx, ino, parent, -1)?;
@@ -205,8 +209,8 @@ pub(super) fn unlink_inode(
     }
     if inode.parent != stored.parent && tx.db.has_quotas() {
         // The links can be under different quotas if they predate those quotas.
-        let chain = tx.quotas_in(inode.parent)?;
-        tx.charge_move(ino, &stored, chain, true)?;
+        let chain = quotas_in(tx, inode.parent)?;
+        charge_move(tx, ino, &stored, chain, true)?;
     }
     tx.put_inode(ino, &inode);
     Ok(Removed { ino, inode })
@@ -215,7 +219,7 @@ pub(super) fn unlink_inode(
 component! {
     /// Creates, moves and removes directory entries.
     pub(crate) struct Entries(db: &Arc<Database>) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
+        db: Arc<Database> = Arc::clone(db),
     }
 }
 
@@ -240,7 +244,7 @@ impl Entries {
             }
             let inode = inherit(tx, parent, &directory, ino, node)?;
             add_entry(tx, parent, &mut directory, name, ino, node.kind, node.now);
-            tx.charge_new(parent, &inode)?;
+            charge_new(tx, parent, &inode)?;
             tx.put_inode(parent, &directory);
             tx.put_inode(ino, &inode);
             tx.delta.inode(None, Some(&inode));
@@ -274,16 +278,16 @@ impl Entries {
             if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
                 return Err(MetadataError::Exists);
             }
-            tx.flags(parent, &directory)?.permit_addition()?;
-            tx.flags(ino, &inode)?.permit_change()?;
+            flags_of(tx, parent, &directory)?.permit_addition()?;
+            flags_of(tx, ino, &inode)?.permit_change()?;
             if inode.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(ino));
             }
             if tx.db.has_quotas() {
-                let chain = tx.quotas_in(parent)?;
+                let chain = quotas_in(tx, parent)?;
                 if inode.nlink == 0 {
-                    tx.charge_move(ino, &inode, chain, false)?;
-                } else if chain != tx.quotas_of(ino, &inode)? {
+                    charge_move(tx, ino, &inode, chain, false)?;
+                } else if chain != quotas_of(tx, ino, &inode)? {
                     return Err(MetadataError::CrossesQuota(ino));
                 }
             }
@@ -329,7 +333,7 @@ impl Entries {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
-            tx.flags(parent, &directory)?.permit_change()?;
+            flags_of(tx, parent, &directory)?.permit_change()?;
             if dentry.kind == FileKind::Directory {
                 return Err(MetadataError::IsADirectory(dentry.ino));
             }
@@ -339,7 +343,7 @@ impl Entries {
             // With quotas, unlinking and reaping must be charged in separate transactions.
             let reaped = removed.inode.nlink == 0 && !tx.db.has_quotas() && unused(removed.ino);
             if reaped {
-                tx.reap(removed.ino, &removed.inode)?;
+                reap(tx, removed.ino, &removed.inode)?;
             }
             Ok((removed, reaped))
         })
@@ -350,15 +354,59 @@ impl Entries {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
-            tx.flags(parent, &directory)?.permit_change()?;
+            flags_of(tx, parent, &directory)?.permit_change()?;
             let inode = tx.directory(dentry.ino)?;
-            tx.flags(dentry.ino, &inode)?.permit_change()?;
+            flags_of(tx, dentry.ino, &inode)?.permit_change()?;
             if inode.entries > 0 {
                 return Err(MetadataError::NotEmpty(dentry.ino));
             }
             remove_entry(tx, parent, &mut directory, name, &dentry, now);
             tx.put_inode(parent, &directory);
             unlink_inode(tx, dentry.ino, parent, now)
+        })
+    }
+
+    /// Creates an `O_TMPFILE` inode. It inherits group, ACL, policy and quotas from `parent`.
+    pub fn create_unnamed(&self, parent: Ino, node: &NewNode) -> Result<Created, MetadataError> {
+        let ino = self.db.next_ino()?;
+        self.db.run(|tx| {
+            let directory = tx.directory(parent)?;
+            let mut inode = inherit(tx, parent, &directory, ino, node)?;
+            inode.nlink = 0;
+            charge_new(tx, parent, &inode)?;
+            let chain =
+                if self.db.has_quotas() { quotas_in(tx, parent)? } else { QuotaChain::default() };
+            tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
+            tx.put_inode(ino, &inode);
+            tx.delta.inode(None, Some(&inode));
+            Ok(Created { ino, inode, directory: None })
+        })
+    }
+
+    /// Charges an orphan to the quotas of its last directory, or releases it from all quotas.
+    pub fn charge_orphan(&self, ino: Ino, charged: bool) -> Result<(), MetadataError> {
+        if !self.db.has_quotas() {
+            return Ok(());
+        }
+        self.db.run(|tx| {
+            let inode = match tx.inode(ino) {
+                Ok(inode) if inode.nlink == 0 => inode,
+                Ok(_) | Err(MetadataError::NotFound) => return Ok(()),
+                Err(error) => return Err(error),
+            };
+            let key = keys::number(keys::ORPHAN, ino.0);
+            // Read, so that a concurrent change of the charge conflicts with this one.
+            tx.inner.get(&key)?;
+            let chain = match charged.then(|| tx.inode(inode.parent)) {
+                None => QuotaChain::default(),
+                Some(Ok(parent)) if parent.kind == FileKind::Directory && parent.nlink > 0 => {
+                    quotas_in(tx, inode.parent)?
+                }
+                Some(Ok(_) | Err(MetadataError::NotFound)) => quotas_in(tx, Ino::ROOT)?,
+                Some(Err(error)) => return Err(error),
+            };
+            tx.inner.put(&key, &orphan_row(&chain));
+            charge_move(tx, ino, &inode, chain, true)
         })
     }
 }

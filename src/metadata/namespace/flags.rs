@@ -97,13 +97,11 @@ pub(super) fn flags_key(ino: Ino) -> Vec<u8> {
     keys::under(keys::XATTR, ino, InodeFlags::ATTRIBUTE.as_bytes())
 }
 
-impl Tx<'_> {
-    /// Returns the flags that restrict this transaction.
-    #[inline]
-    pub(super) fn flags(&self, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags> {
-        if !inode.has_xattrs || OVERRIDDEN.get() {
-            return Ok(InodeFlags::default());
-        }
-        Ok(InodeFlags::from_letters(&self.inner.get(&flags_key(ino))?.unwrap_or_default()))
+/// Returns the flags that restrict this transaction.
+#[inline]
+pub(super) fn flags_of(tx: &Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags> {
+    if !inode.has_xattrs || OVERRIDDEN.get() {
+        return Ok(InodeFlags::default());
     }
+    Ok(InodeFlags::from_letters(&tx.inner.get(&flags_key(ino))?.unwrap_or_default()))
 }

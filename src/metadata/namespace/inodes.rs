@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use super::quota::charge::charge_reap;
+use crate::metadata::catalog::references::release_content;
+use crate::metadata::catalog::staged::remove_staged;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
@@ -31,7 +34,7 @@ pub struct SetAttributes {
 component! {
     /// Changes the records and extended attributes of existing inodes.
     pub(crate) struct InodeEditor(db: &Arc<Database>) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
+        db: Arc<Database> = Arc::clone(db),
     }
 }
 
@@ -89,31 +92,29 @@ impl InodeEditor {
     /// linked again or is already deleted.
     pub fn reap(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| match tx.inode(ino) {
-            Ok(inode) if inode.nlink == 0 => tx.reap(ino, &inode),
+            Ok(inode) if inode.nlink == 0 => reap(tx, ino, &inode),
             Ok(_) | Err(MetadataError::NotFound) => Ok(()),
             Err(error) => Err(error),
         })
     }
 }
 
-impl Tx<'_> {
-    /// Removes the rows of an orphan.
-    pub(super) fn reap(&mut self, ino: Ino, inode: &InodeRecord) -> Result<()> {
-        if inode.has_xattrs {
-            for (key, _) in self.below(&keys::number(keys::XATTR, ino.0))? {
-                self.remove(key);
-            }
+/// Removes the rows of an orphan.
+pub(super) fn reap(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<()> {
+    if inode.has_xattrs {
+        for (key, _) in tx.below(&keys::number(keys::XATTR, ino.0))? {
+            tx.remove(key);
         }
-        if let Some(root) = &inode.content {
-            self.release_content(root, inode.ctime.seconds)?;
-        }
-        if inode.kind == FileKind::File {
-            self.remove_staged(ino)?;
-        }
-        self.delta.inode(Some(inode), None);
-        self.charge_reap(ino, inode)?;
-        self.inner.delete(&keys::number(keys::ORPHAN, ino.0));
-        self.remove(keys::inode(ino));
-        Ok(())
     }
+    if let Some(root) = &inode.content {
+        release_content(tx, root, inode.ctime.seconds)?;
+    }
+    if inode.kind == FileKind::File {
+        remove_staged(tx, ino)?;
+    }
+    tx.delta.inode(Some(inode), None);
+    charge_reap(tx, ino, inode)?;
+    tx.inner.delete(&keys::number(keys::ORPHAN, ino.0));
+    tx.remove(keys::inode(ino));
+    Ok(())
 }

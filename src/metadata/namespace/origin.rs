@@ -5,7 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::inodes::InodeEditor;
 use super::view::TreeView;
 use crate::metadata::database::Tx;
 use crate::metadata::error::Result;
@@ -65,31 +64,11 @@ impl EntriesDigest {
     }
 }
 
-impl Tx<'_> {
-    /// Removes an inode's origin. The caller stores `inode`.
-    pub(in crate::metadata) fn remove_origin(
-        &mut self,
-        ino: Ino,
-        inode: &mut InodeRecord,
-    ) -> Result<()> {
-        self.remove(keys::under(keys::XATTR, ino, ATTRIBUTE));
-        inode.has_xattrs = self.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
-        Ok(())
-    }
-}
-
-impl InodeEditor {
-    pub fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<()> {
-        let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
-        let value = serde_json::to_vec(origin).map_err(|e| damaged(&key, e.to_string()))?;
-        self.db.run(|tx| {
-            let inode = tx.inode(ino)?;
-            tx.inner.put(&key, &value);
-            tx.marked.push(key.clone());
-            tx.put_inode(ino, &InodeRecord { has_xattrs: true, ..inode });
-            Ok(())
-        })
-    }
+/// Removes an inode's origin. The caller stores `inode`.
+pub(crate) fn remove_origin(tx: &mut Tx<'_>, ino: Ino, inode: &mut InodeRecord) -> Result<()> {
+    tx.remove(keys::under(keys::XATTR, ino, ATTRIBUTE));
+    inode.has_xattrs = tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
+    Ok(())
 }
 
 impl TreeView<'_> {

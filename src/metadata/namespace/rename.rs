@@ -1,14 +1,22 @@
 //! Renames and exchanges directory entries.
 
+use std::sync::Arc;
+
 use super::entries::{
-    Entries, NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
+    NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
 };
+use super::flags::flags_of;
 use super::limits::{MAX_DEPTH, MAX_LINKS};
-use crate::metadata::database::Tx;
+use super::quota::charge::{charge_move, charge_new, quotas_in};
+use crate::metadata::catalog::policies::request_walk;
+use crate::metadata::catalog::references::settled_content;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::journal::chain_rows::inherit_chain;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, damaged};
+use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 
 /// The rename variants that `renameat2` flags select.
@@ -36,7 +44,14 @@ impl RenameMode {
     }
 }
 
-impl Entries {
+component! {
+    /// Moves and exchanges directory entries.
+    pub(crate) struct Renamer(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl Renamer {
     pub fn rename(
         &self,
         from: (Ino, &Name),
@@ -79,10 +94,10 @@ impl Entries {
                 (Some(existing), _) if existing.ino == source.ino => return Ok(None),
                 _ => {}
             }
-            tx.flags(from.0, &old)?.permit_change()?;
+            flags_of(tx, from.0, &old)?.permit_change()?;
             match target {
-                Some(_) => tx.flags(to.0, &new)?.permit_change()?,
-                None => tx.flags(to.0, &new)?.permit_addition()?,
+                Some(_) => flags_of(tx, to.0, &new)?.permit_change()?,
+                None => flags_of(tx, to.0, &new)?.permit_addition()?,
             }
             if from.0 != to.0 {
                 let directory = |kind| kind == FileKind::Directory;
@@ -160,7 +175,7 @@ impl Entries {
                 let gid = if old.mode & SETGID == 0 { node.gid } else { old.gid };
                 let inode = InodeRecord { parent: from.0, gid, ..new_inode(node) };
                 add_entry(tx, from.0, &mut old, from.1, *ino, inode.kind, now);
-                tx.charge_new(from.0, &inode)?;
+                charge_new(tx, from.0, &inode)?;
                 tx.put_inode(*ino, &inode);
                 tx.delta.inode(None, Some(&inode));
             }
@@ -170,16 +185,16 @@ impl Entries {
             }
             let former = match &removed {
                 Some(Removed { ino, inode, .. }) if inode.nlink == 0 => {
-                    tx.inherit_chain(source.ino, *ino)?;
-                    tx.settled_content(inode)?
+                    inherit_chain(tx, source.ino, *ino)?;
+                    settled_content(tx, inode)?
                 }
                 _ => None,
             };
             move_inode(tx, source.ino, from.0, to.0, now, former)?;
             if walk {
-                tx.request_walk(source.ino);
+                request_walk(tx, source.ino);
                 if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
-                    tx.request_walk(existing.ino);
+                    request_walk(tx, existing.ino);
                 }
             }
             Ok(removed)
@@ -210,8 +225,8 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
 
 /// Moves a file's quota charge when it is renamed into another directory.
 fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
-    let old = tx.quotas_in(from)?;
-    let new = tx.quotas_in(to)?;
+    let old = quotas_in(tx, from)?;
+    let new = quotas_in(tx, to)?;
     if old == new {
         return Ok(());
     }
@@ -219,7 +234,7 @@ fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
     if inode.kind == FileKind::Directory || inode.nlink > 1 {
         return Err(MetadataError::CrossesQuota(ino));
     }
-    tx.charge_move(ino, &inode, new, false)
+    charge_move(tx, ino, &inode, new, false)
 }
 
 /// Updates the ctime and parent of a renamed inode. If it has no recovery fallback of its own, it
@@ -233,7 +248,7 @@ fn move_inode(
     replaced: Option<Cid>,
 ) -> Result<()> {
     let mut inode = tx.inode(ino)?;
-    tx.flags(ino, &inode)?.permit_change()?;
+    flags_of(tx, ino, &inode)?.permit_change()?;
     inode.ctime = now;
     inode.former = inode.former.or(replaced);
     if from != to {

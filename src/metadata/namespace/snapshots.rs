@@ -14,18 +14,20 @@ use serde::{Deserialize, Serialize};
 
 use super::directory::Tree;
 use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
+use super::flags::flags_of;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::tree_copy::{
-    CopyProgress, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
+    CopyProgress, CopyRows, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
 };
 use super::view::TreeView;
+use crate::metadata::catalog::references::release_content;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::restore_points::browse::Views;
-use crate::metadata::restore_points::manage::RestorePoints;
+use crate::metadata::restore_points::deltas::DeltaRows;
 use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
@@ -102,13 +104,13 @@ component! {
         db: &Arc<Database>,
         views: &Arc<Views>,
         tree: &Arc<Tree>,
-        points: &Arc<RestorePoints>,
+        deltas: &Arc<DeltaRows>,
     ) {
         changing: Mutex<()> = Mutex::default(),
-        pub(super) db: Arc<Database> = Arc::clone(db),
+        db: Arc<Database> = Arc::clone(db),
         views: Arc<Views> = Arc::clone(views),
-        pub(super) tree: Arc<Tree> = Arc::clone(tree),
-        pub(super) points: Arc<RestorePoints> = Arc::clone(points),
+        tree: Arc<Tree> = Arc::clone(tree),
+        deltas: Arc<DeltaRows> = Arc::clone(deltas),
     }
 }
 
@@ -127,7 +129,7 @@ impl SnapshotTrees {
                 continue;
             }
             let key = keys::under(keys::XATTR, dentry.ino, NOTE_XATTR);
-            let value = self.db.engine.get(&key)?.unwrap_or_default();
+            let value = self.db.engine().get(&key)?.unwrap_or_default();
             found.push((name, dentry.ino, SnapshotNote::decode(&value)?));
         }
         Ok(found)
@@ -172,7 +174,7 @@ impl SnapshotTrees {
         let hidden = hidden(name)?;
         let number = self.reserve_snapshot(now)?;
         let numbers = InodeNumbering::Snapshot(number);
-        let copier = TreeCopier::new(self, moment, numbers, now, progress);
+        let copier = TreeCopier::new(self.copy_rows(), moment, numbers, now, progress);
         let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
         let made = copier.copy(top, slot).and_then(|(copied, counts)| {
             let TreeCounts { files, directories, bytes } = counts;
@@ -247,7 +249,7 @@ impl SnapshotTrees {
             if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
                 return Err(MetadataError::Exists);
             }
-            tx.flags(parent, &directory)?.permit_addition()?;
+            flags_of(tx, parent, &directory)?.permit_addition()?;
             let cookie = directory.next_cookie.max(FIRST_COOKIE);
             directory.next_cookie = cookie + 1;
             (directory.mtime, directory.ctime) = (now, now);
@@ -256,7 +258,11 @@ impl SnapshotTrees {
         })?;
         let numbers = InodeNumbering::Live(parent, restoration);
         let slot = EntrySlot { parent, name: name.clone(), cookie };
-        TreeCopier::new(self, view, numbers, now, progress).copy(top, slot)
+        TreeCopier::new(self.copy_rows(), view, numbers, now, progress).copy(top, slot)
+    }
+
+    fn copy_rows(&self) -> CopyRows<'_> {
+        CopyRows { db: &self.db, tree: &self.tree, deltas: &self.deltas }
     }
 
     /// Allocates the next snapshot number, creating the snapshots directory on first use.
@@ -324,14 +330,14 @@ impl SnapshotTrees {
         let mut start = first(snapshot);
         let end = first(snapshot + 1);
         loop {
-            let mut page = self.db.engine.snapshot()?.page(&start, &end, PAGE)?;
+            let mut page = self.db.engine().snapshot()?.page(&start, &end, PAGE)?;
             self.db.run(|tx| {
                 for (key, value) in &page {
                     // A damaged inode row leaks its content reference, which `check` recounts.
                     if table == keys::INODE
                         && let Ok(InodeRecord { content: Some(root), .. }) = decode(key, value)
                     {
-                        tx.release_content(&root, now.seconds)?;
+                        release_content(tx, &root, now.seconds)?;
                     }
                     if keys::is_recorded(key) {
                         tx.remove(key.clone());

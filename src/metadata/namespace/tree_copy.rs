@@ -6,17 +6,19 @@
 
 use std::collections::HashMap;
 
+use super::directory::Tree;
 use super::entries::{count_link, dentry_key, order_key};
 use super::limits::FIRST_COOKIE;
 use super::origin::ATTRIBUTE as ORIGIN;
-use super::snapshots::SnapshotTrees;
+use super::quota::charge::charge_new;
 use super::view::TreeView;
-use crate::metadata::database::Tx;
+use crate::metadata::catalog::references::share_content;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
-use crate::metadata::restore_points::manage::RestorePoints;
+use crate::metadata::restore_points::deltas::DeltaRows;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// Maximum number of entries created per transaction.
@@ -54,9 +56,9 @@ impl Restoration {
     const LISTED_FILES: usize = 100;
 
     /// Returns whether a file is left out, and records it if so.
-    pub fn skips(&mut self, points: &RestorePoints, ino: Ino, inode: &InodeRecord) -> Result<bool> {
+    pub fn skips(&mut self, deltas: &DeltaRows, ino: Ino, inode: &InodeRecord) -> Result<bool> {
         let root = inode.content.filter(|_| self.skips_lost_files && inode.kind == FileKind::File);
-        if root.map_or(Ok(true), |root| points.is_stored(&root))? {
+        if root.map_or(Ok(true), |root| deltas.is_stored(&root))? {
             return Ok(false);
         }
         self.lost_files += 1;
@@ -91,8 +93,15 @@ struct Entry {
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
+/// The components that a copy reads and writes.
+pub(super) struct CopyRows<'c> {
+    pub db: &'c Database,
+    pub tree: &'c Tree,
+    pub deltas: &'c DeltaRows,
+}
+
 pub(crate) struct TreeCopier<'c, 'p> {
-    snapshots: &'c SnapshotTrees,
+    rows: CopyRows<'c>,
     from: &'c TreeView<'c>,
     numbers: InodeNumbering<'c>,
     now: Timestamp,
@@ -104,8 +113,8 @@ pub(crate) struct TreeCopier<'c, 'p> {
 }
 
 impl<'c, 'p> TreeCopier<'c, 'p> {
-    pub fn new(
-        snapshots: &'c SnapshotTrees,
+    pub(super) fn new(
+        rows: CopyRows<'c>,
         from: &'c TreeView<'c>,
         numbers: InodeNumbering<'c>,
         now: Timestamp,
@@ -113,16 +122,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     ) -> Self {
         let entries = Vec::new();
         let stack = Vec::new();
-        Self {
-            snapshots,
-            from,
-            numbers,
-            now,
-            entries,
-            stack,
-            counts: TreeCounts::default(),
-            progress,
-        }
+        Self { rows, from, numbers, now, entries, stack, counts: TreeCounts::default(), progress }
     }
 
     /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
@@ -131,7 +131,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         if let (InodeNumbering::Snapshot(_), Some(entry)) =
             (&self.numbers, self.entries.first_mut())
         {
-            self.snapshots.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
+            self.rows.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
         }
         if let (InodeNumbering::Live(_, restoration), Some(entry)) =
             (&mut self.numbers, self.entries.first_mut())
@@ -145,7 +145,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 for (name, DentryRecord { ino, cookie, .. }) in page {
                     let row = self.from.inode(ino)?;
                     if let InodeNumbering::Live(_, restoration) = &mut self.numbers
-                        && restoration.skips(&self.snapshots.points, ino, &row)?
+                        && restoration.skips(self.rows.deltas, ino, &row)?
                     {
                         continue;
                     }
@@ -165,7 +165,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 if let Some(known) = given.get(&ino) {
                     return Ok(*known);
                 }
-                let new = self.snapshots.db.next_ino()?;
+                let new = self.rows.db.next_ino()?;
                 if linked {
                     given.insert(ino, new);
                 }
@@ -186,7 +186,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         }
         let mut row = row;
         if let Some(root) = row.content.filter(|_| is_directory)
-            && !self.snapshots.points.is_stored(&root)?
+            && !self.rows.deltas.is_stored(&root)?
         {
             // The directory's imported blocks have expired, so it gets a new CID.
             row.content = None;
@@ -220,7 +220,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         };
         let from = self.from.rows.as_ref();
         let now = self.now;
-        let made = self.snapshots.db.run(|tx| put_all(tx, &entries, from, now, below))?;
+        let made = self.rows.db.run(|tx| put_all(tx, &entries, from, now, below))?;
         self.counts.files += made.files;
         self.counts.directories += made.directories;
         self.counts.bytes += made.bytes;
@@ -304,7 +304,7 @@ fn put_node(
         counts.bytes += inode.size;
     }
     if let Some(root) = &inode.content {
-        tx.share_content(root, from, now)?;
+        share_content(tx, root, from, now)?;
     }
     for (name, value) in &entry.xattrs {
         let key = keys::under(keys::XATTR, entry.ino, name);
@@ -314,7 +314,7 @@ fn put_node(
     if let Some(below) = below {
         tx.delta.inode(None, Some(inode));
         // Quotas are not copied, so every inode has the chain of `below`.
-        tx.charge_new(below, inode)?;
+        charge_new(tx, below, inode)?;
     }
     tx.put_inode(entry.ino, inode);
     Ok(())

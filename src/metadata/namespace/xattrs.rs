@@ -1,11 +1,16 @@
 //! Sets and removes extended attributes.
 
-use super::inodes::InodeEditor;
+use std::sync::Arc;
+
+use super::origin::Origin;
+use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
-use crate::types::{Ino, Timestamp};
+use crate::metadata::records::{InodeRecord, damaged};
+use crate::types::macros::component;
+use crate::types::{Acl, Ino, Timestamp, acl};
 
 /// Returns whether an attribute is hidden from applications. Quotas and snapshot notes are stored
 /// as attributes, so that checkpoints include them.
@@ -25,7 +30,16 @@ pub(super) fn all_of(reader: &dyn Reader, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<
     Ok(all)
 }
 
-impl InodeEditor {
+const SETGID: u32 = 0o2000;
+
+component! {
+    /// Changes extended attributes, including ACLs.
+    pub(crate) struct XattrEditor(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl XattrEditor {
     /// Sets an extended attribute. `create` and `replace` correspond to `XATTR_CREATE` and
     /// `XATTR_REPLACE`.
     pub fn set_xattr(
@@ -71,6 +85,56 @@ impl InodeEditor {
                 tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
             inode.ctime = now;
             tx.put_inode(ino, &inode);
+            Ok(())
+        })
+    }
+
+    /// Sets an ACL, or removes it if `list` is empty. `name` is [`acl::ACCESS`] or
+    /// [`acl::DEFAULT`].
+    ///
+    /// An access ACL also sets the permission bits, and is stored only if they cannot represent it.
+    /// Set `drop_setgid` if the caller is not in the file's group.
+    pub fn set_acl(
+        &self,
+        ino: Ino,
+        name: &[u8],
+        list: &Acl,
+        drop_setgid: bool,
+        now: Timestamp,
+    ) -> Result<()> {
+        self.db.run(|tx| {
+            let mut inode = tx.inode(ino)?;
+            let access = name == acl::ACCESS;
+            if access && !list.is_empty() {
+                inode.mode = inode.mode & !0o777 | list.mode();
+                if drop_setgid {
+                    inode.mode &= !SETGID;
+                }
+            }
+            if list.is_empty() || (access && list.is_minimal()) {
+                let key = keys::under(keys::XATTR, ino, name);
+                if tx.inner.get(&key)?.is_some() {
+                    tx.remove(key);
+                }
+            } else {
+                super::acl::put(tx, ino, name, list);
+            }
+            inode.has_xattrs =
+                tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
+            inode.ctime = now;
+            tx.put_inode(ino, &inode);
+            Ok(())
+        })
+    }
+
+    pub fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<()> {
+        let key = keys::under(keys::XATTR, ino, super::origin::ATTRIBUTE);
+        let value = serde_json::to_vec(origin).map_err(|e| damaged(&key, e.to_string()))?;
+        self.db.run(|tx| {
+            let inode = tx.inode(ino)?;
+            tx.inner.put(&key, &value);
+            tx.marked.push(key.clone());
+            tx.put_inode(ino, &InodeRecord { has_xattrs: true, ..inode });
             Ok(())
         })
     }

@@ -3,9 +3,9 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use crate::metadata::catalog::contents::{Catalog, ContentChange, ContentCommit};
 use crate::metadata::catalog::pins::{PinOrder, PinPage};
 use crate::metadata::catalog::policy_set::KeepStrictest;
+use crate::metadata::catalog::references::{ContentChange, ContentCommit, merge_copies};
 use crate::metadata::catalog::stats::Stats;
 use crate::metadata::checkpoint::change::Change;
 use crate::metadata::checkpoint::dirty_marks::MarkToken;
@@ -179,6 +179,10 @@ forward! {
         -> Result<(), MetadataError>;
     /// Removes a departed backend's replicas from every content record.
     fn forget_backend(&self, backend: &BackendId) -> Result<u64, MetadataError>;
+}
+
+forward! {
+    Namespace => pins;
     /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
     /// with its index key. An empty page marks the end.
     fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>, MetadataError>;
@@ -320,7 +324,7 @@ impl Namespace {
     /// Merges `new` replicas into `into`. An existing replica on the same backend is replaced if it
     /// is lost, corrupt or released, or if it was only claimed and is now verified.
     pub fn merge_copies(into: &mut Vec<CopyRecord>, new: &[CopyRecord]) {
-        Catalog::merge_copies(into, new);
+        merge_copies(into, new);
     }
 
     /// Returns up to `limit` pins that match `wanted`, in key order, after the key `after`.
@@ -334,6 +338,6 @@ impl Namespace {
         (limit, max_examined): (usize, usize),
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage, MetadataError> {
-        self.catalog.pins_page(order, after, (limit, max_examined), wanted)
+        self.pins.pins_page(order, after, (limit, max_examined), wanted)
     }
 }

@@ -123,6 +123,10 @@ forward! {
     /// # Errors
     /// Fails with `NotFound`, `NotADirectory` or `NotEmpty`.
     fn rmdir(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed, MetadataError>;
+}
+
+forward! {
+    Namespace => renamer;
     /// Renames an entry with `renameat2` semantics. Returns the replaced inode, if any.
     ///
     /// # Errors
@@ -148,16 +152,6 @@ forward! {
 
 forward! {
     Namespace => inodes;
-    /// Sets an ACL, or removes it if `list` is empty. `name` is `acl::ACCESS` or
-    /// `acl::DEFAULT`.
-    ///
-    /// An access ACL also sets the permission bits, and is stored only if they cannot represent it.
-    /// Set `drop_setgid` if the caller is not in the file's group.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`.
-    fn set_acl(&self, ino: Ino, name: &[u8], list: &Acl, drop_setgid: bool, now: Timestamp)
-        -> Result<(), MetadataError>;
     /// Applies `set` to an inode and returns the updated record.
     ///
     /// # Errors
@@ -184,6 +178,20 @@ forward! {
     /// Deletes an orphan's rows and releases its content reference. Does nothing if the inode was
     /// linked again or is already deleted.
     fn reap(&self, ino: Ino) -> Result<(), MetadataError>;
+}
+
+forward! {
+    Namespace => xattrs;
+    /// Sets an ACL, or removes it if `list` is empty. `name` is `acl::ACCESS` or
+    /// `acl::DEFAULT`.
+    ///
+    /// An access ACL also sets the permission bits, and is stored only if they cannot represent it.
+    /// Set `drop_setgid` if the caller is not in the file's group.
+    ///
+    /// # Errors
+    /// Fails with `NotFound`.
+    fn set_acl(&self, ino: Ino, name: &[u8], list: &Acl, drop_setgid: bool, now: Timestamp)
+        -> Result<(), MetadataError>;
     /// Removes an extended attribute.
     ///
     /// # Errors
@@ -218,6 +226,10 @@ forward! {
     /// # Errors
     /// Fails with `NoAttribute` if the directory has no quota, or with `Storage`.
     fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<(), MetadataError>;
+}
+
+forward! {
+    Namespace => quota_meter;
     /// Records that uncommitted writes make a file `growth` bytes longer (or shorter) than its
     /// stored size. Set `forced` if the growth has already happened and cannot be refused.
     ///
@@ -262,6 +274,10 @@ forward! {
     /// use it only on an unmounted volume.
     fn check(&self, repair: bool, report: &mut dyn FnMut(Problem))
         -> Result<u64, MetadataError>;
+}
+
+forward! {
+    Namespace => repairer;
     /// Recomputes the volume-wide counters from the rows and stores them.
     fn recount(&self) -> Result<(), MetadataError>;
 }
@@ -280,7 +296,7 @@ impl Namespace {
         (create, replace): (bool, bool),
         now: Timestamp,
     ) -> Result<(), MetadataError> {
-        self.inodes.set_xattr(ino, name, value, (create, replace), now)
+        self.xattrs.set_xattr(ino, name, value, (create, replace), now)
     }
 
     /// Creates a snapshot of the live directory `top` and everything below it. Uncommitted writes

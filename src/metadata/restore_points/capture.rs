@@ -2,59 +2,109 @@
 //! restore point.
 
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
+use crate::metadata::catalog::references::{
+    ContentCommit, put_unreferenced, release_content, retain_content, take_content,
+};
 use crate::metadata::database::Tx;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
+use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 
-impl Tx<'_> {
-    /// Adds the versions for the rows that this transaction has changed.
-    ///
-    /// Previous values are read outside the transaction. They are still exact: a concurrent commit
-    /// that changes such a row also writes its version, whose key this transaction has read.
-    pub(in crate::metadata) fn capture_versions(
-        &mut self,
-        points: &Points,
-    ) -> Result<(), MetadataError> {
-        let Some(newest) = points.newest() else { return Ok(()) };
-        let is_old =
-            |key: &&Vec<u8>| versioned_ino(key).is_some_and(|ino| ino < newest.first_new_ino);
-        let mut rows: Vec<Vec<u8>> = self.marked.iter().filter(is_old).cloned().collect();
-        rows.sort_unstable();
-        rows.dedup();
-        for row in &rows {
-            let key = VersionKey { row, number: points.last_number };
-            let encoded = key.encode();
-            if self.inner.get(&encoded)?.is_some() {
-                continue;
-            }
-            let before = self.db.engine.get(row)?;
-            if before == self.inner.get(row)? {
-                continue;
-            }
-            let mut version = Version { row: before.as_deref(), has_reference: false };
-            if let Some(root) = version.content(row)
-                && self.is_pinned(points, key)?
-            {
-                version.has_reference = self.retain_content(&root, None)?;
-            }
-            self.inner.put(&encoded, &version.encode());
-            self.marked.push(encoded);
-            self.inner.delete(keys::UNCHANGED_SINCE);
+/// Adds the versions for the rows that this transaction has changed.
+///
+/// Previous values are read outside the transaction. They are still exact: a concurrent commit
+/// that changes such a row also writes its version, whose key this transaction has read.
+pub(crate) fn capture_versions(tx: &mut Tx<'_>, points: &Points) -> Result<(), MetadataError> {
+    let Some(newest) = points.newest() else { return Ok(()) };
+    let is_old = |key: &&Vec<u8>| versioned_ino(key).is_some_and(|ino| ino < newest.first_new_ino);
+    let mut rows: Vec<Vec<u8>> = tx.marked.iter().filter(is_old).cloned().collect();
+    rows.sort_unstable();
+    rows.dedup();
+    for row in &rows {
+        let key = VersionKey { row, number: points.last_number };
+        let encoded = key.encode();
+        if tx.inner.get(&encoded)?.is_some() {
+            continue;
         }
-        Ok(())
+        let before = tx.db.engine().get(row)?;
+        if before == tx.inner.get(row)? {
+            continue;
+        }
+        let mut version = Version { row: before.as_deref(), has_reference: false };
+        if let Some(root) = version.content(row)
+            && is_pinned(tx, points, key)?
+        {
+            version.has_reference = retain_content(tx, &root, None)?;
+        }
+        tx.inner.put(&encoded, &version.encode());
+        tx.marked.push(encoded);
+        tx.inner.delete(keys::UNCHANGED_SINCE);
+    }
+    Ok(())
+}
+
+/// Returns whether a pinned point will see the new version `key`.
+pub(super) fn is_pinned(
+    tx: &Tx<'_>,
+    points: &Points,
+    key: VersionKey<'_>,
+) -> Result<bool, MetadataError> {
+    let Some(pinned) = points.seeing(key, 0).filter(|point| point.is_pinned()).last() else {
+        return Ok(false);
+    };
+    let RestorePoint { number, .. } = *pinned;
+    Ok(tx.inner.first(&VersionKey { number, ..key }.encode(), &key.encode())?.is_none())
+}
+
+fn put_version(tx: &mut Tx<'_>, key: VersionKey<'_>, version: Version<'_>) {
+    tx.inner.put(&key.encode(), &version.encode());
+    tx.marked.push(key.encode());
+}
+
+/// Makes the unfinished `point` see a file with the content of `commit`, and leaves what the
+/// other points see as it is. Returns the file's committed size at that point.
+pub(super) fn replace_version(
+    tx: &mut Tx<'_>,
+    points: &Points,
+    point: &RestorePoint,
+    commit: &ContentCommit,
+) -> Result<u64> {
+    let row = &keys::inode(commit.ino);
+    let key = VersionKey { row, number: point.number };
+    let stored = tx.inner.get(&key.encode())?;
+    let current = tx.inner.get(row)?;
+    let mut old = match &stored {
+        Some(value) => Version::decode(row, value)?,
+        None => Version { row: current.as_deref(), has_reference: false },
+    };
+    let inode: InodeRecord =
+        decode(row, old.row.ok_or_else(|| damaged(row, "the row is missing"))?)?;
+
+    let earlier = VersionKey { row, number: point.number - 1 };
+    let is_seen = points.seeing(earlier, 0).next().is_some();
+    let is_kept = is_seen && tx.inner.get(&earlier.encode())?.is_none();
+    if let Some(root) = &inode.content {
+        let needs_reference = is_kept && is_pinned(tx, points, earlier)?;
+        if needs_reference && !old.has_reference {
+            old.has_reference = retain_content(tx, root, Some(point.created))?;
+        } else if old.has_reference && !needs_reference {
+            release_content(tx, root, point.created.seconds)?;
+            old.has_reference = false;
+        }
+    }
+    if is_kept {
+        put_version(tx, earlier, old);
     }
 
-    /// Returns whether a pinned point will see the new version `key`.
-    pub(super) fn is_pinned(
-        &self,
-        points: &Points,
-        key: VersionKey<'_>,
-    ) -> Result<bool, MetadataError> {
-        let Some(pinned) = points.seeing(key, 0).filter(|point| point.is_pinned()).last() else {
-            return Ok(false);
-        };
-        let RestorePoint { number, .. } = *pinned;
-        Ok(self.inner.first(&VersionKey { number, ..key }.encode(), &key.encode())?.is_none())
+    // An unpinned point holds the reference only until the next sweep, so that content which
+    // no file ever had is replicated.
+    let has_reference = commit.root.is_some() && (point.is_pinned() || commit.enqueue);
+    match &commit.root {
+        Some(root) if has_reference => take_content(tx, root, commit, true)?,
+        _ => put_unreferenced(tx, commit)?,
     }
+    let new = encode(&commit.applied_to(&inode));
+    put_version(tx, key, Version { row: Some(&new), has_reference });
+    Ok(inode.size)
 }

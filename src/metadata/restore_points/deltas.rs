@@ -6,18 +6,22 @@
 //! base, until a backend has that, and again while a pinned point depends on it.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::manage::RestorePoints;
 use super::records::{RestorePoint, each_inode_version};
-use super::sweep::Predecessor;
-use crate::metadata::catalog::contents::ContentCommit;
-use crate::metadata::database::Tx;
+use super::sweep::{Predecessor, Versions};
+use crate::metadata::catalog::contents::Catalog;
+use crate::metadata::catalog::references::{
+    ContentCommit, release_content, retain_content, take_content,
+};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::records::{Stored, damaged, decode};
+use crate::types::macros::component;
 use crate::types::{Cid, Ino, Timestamp};
 
 /// Followed by the root that the delta rebuilds.
@@ -68,40 +72,51 @@ struct Needed {
     by_pinned: HashSet<Cid>,
 }
 
-impl Tx<'_> {
-    fn remove_delta(&mut self, root: &Cid, delta: &VersionDelta, now: Timestamp) -> Result<()> {
-        for content in delta.references() {
-            self.release_content(&content, now.seconds)?;
-        }
-        self.remove(key_of(root));
-        Ok(())
+fn remove_delta(tx: &mut Tx<'_>, root: &Cid, delta: &VersionDelta, now: Timestamp) -> Result<()> {
+    for content in delta.references() {
+        release_content(tx, &content, now.seconds)?;
     }
+    tx.remove(key_of(root));
+    Ok(())
+}
 
-    fn toggle_base_reference(
-        &mut self,
-        root: &Cid,
-        delta: &VersionDelta,
-        now: Timestamp,
-    ) -> Result<()> {
-        let Some(base) = &delta.base else { return Ok(()) };
-        let has_base_reference = if delta.has_base_reference {
-            self.release_content(base, now.seconds)?;
-            false
-        } else {
-            self.retain_content(base, Some(now))?
-        };
-        self.put(key_of(root), &VersionDelta { has_base_reference, ..delta.clone() });
-        Ok(())
+fn toggle_base_reference(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    delta: &VersionDelta,
+    now: Timestamp,
+) -> Result<()> {
+    let Some(base) = &delta.base else { return Ok(()) };
+    let has_base_reference = if delta.has_base_reference {
+        release_content(tx, base, now.seconds)?;
+        false
+    } else {
+        retain_content(tx, base, Some(now))?
+    };
+    tx.put(key_of(root), &VersionDelta { has_base_reference, ..delta.clone() });
+    Ok(())
+}
+
+component! {
+    /// The versions of open files that are stored as deltas.
+    pub(crate) struct DeltaRows(
+        db: &Arc<Database>,
+        catalog: &Arc<Catalog>,
+        versions: &Arc<Versions>,
+    ) {
+        db: Arc<Database> = Arc::clone(db),
+        catalog: Arc<Catalog> = Arc::clone(catalog),
+        versions: Arc<Versions> = Arc::clone(versions),
     }
 }
 
-impl RestorePoints {
+impl DeltaRows {
     pub fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>> {
         self.db.row(&key_of(root))
     }
 
     pub fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>> {
-        load_deltas(self.db.engine.snapshot()?.as_ref())
+        load_deltas(self.db.engine().snapshot()?.as_ref())
     }
 
     /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
@@ -142,11 +157,11 @@ impl RestorePoints {
         self.db.run(|tx| {
             let base = delta.base.filter(|_| delta.previous.is_none());
             if let Some(base) = &base
-                && !tx.retain_content(base, Some(now))?
+                && !retain_content(tx, base, Some(now))?
             {
                 return Ok(false);
             }
-            tx.take_content(&delta.data, data, true)?;
+            take_content(tx, &delta.data, data, true)?;
             tx.put(
                 key_of(root),
                 &VersionDelta { has_base_reference: base.is_some(), ..delta.clone() },
@@ -165,7 +180,7 @@ impl RestorePoints {
         now: Timestamp,
         is_local: &dyn Fn(&Cid) -> Result<bool>,
     ) -> Result<bool> {
-        let _one = self.version_sweep.lock();
+        let _one = self.versions.exclude_sweeps();
         let before = self.db.restore_points();
         let deltas = self.version_deltas()?;
         if deltas.is_empty() || before.unfinished.is_some() {
@@ -191,8 +206,8 @@ impl RestorePoints {
             }
             self.db.run(|tx| match is_kept {
                 _ if self.db.restore_points().last_number != before.last_number => Ok(()),
-                true => tx.toggle_base_reference(root, delta, now),
-                false => tx.remove_delta(root, delta, now),
+                true => toggle_base_reference(tx, root, delta, now),
+                false => remove_delta(tx, root, delta, now),
             })?;
         }
         Ok(self.db.restore_points().last_number == before.last_number)
@@ -208,7 +223,7 @@ impl RestorePoints {
                 next = delta.previous.filter(|_| is_new);
             }
         };
-        let rows = self.db.engine.snapshot()?;
+        let rows = self.db.engine().snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
             let seeing = points.seeing(key, predecessor.advance(key));
             if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {
@@ -219,5 +234,10 @@ impl RestorePoints {
             Ok(())
         })?;
         Ok(needed)
+    }
+
+    /// Returns whether a file that gets `root` as its content can be expected to be readable.
+    pub fn is_stored(&self, root: &Cid) -> Result<bool> {
+        Ok(self.catalog.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
     }
 }

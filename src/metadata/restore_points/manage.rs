@@ -1,22 +1,30 @@
-//! Lists, holds and removes restore points.
+//! Creates, holds and removes restore points.
+//!
+//! A point is created in two steps. The first fixes its moment in constant time: changes store
+//! versions from then on. The second adds the files that had uncommitted data at that moment, and
+//! makes the point visible. A crash in between leaves only versions that no point sees.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
-
-use super::records::{Points, RestorePoint, point_key};
-use crate::metadata::catalog::contents::Catalog;
-use crate::metadata::catalog::stats::Stats;
+use super::capture::replace_version;
+use super::records::{LAST_NUMBER, PointKind, Points, RestorePoint, point_key};
+use super::sweep::Versions;
+use crate::metadata::catalog::references::ContentCommit;
 use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::traits::{Commit, transact};
+use crate::metadata::engine::traits::transact;
 use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::keys;
-use crate::metadata::records::{decode, encode};
-use crate::types::Cid;
+use crate::metadata::records::encode;
+use crate::types::Timestamp;
 use crate::types::macros::component;
 
-pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
+/// Maximum number of points, all of which are held in memory.
+const MAX_POINTS: usize = 20_000;
+/// Files per transaction.
+const PAGE: usize = 256;
+
+fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
     let key = point_key(point.number);
     tx.inner.put(&key, &json);
@@ -25,13 +33,10 @@ pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
 }
 
 component! {
-    /// The restore points, with their versions and deltas.
-    pub(crate) struct RestorePoints(db: &Arc<Database>, catalog: &Arc<Catalog>) {
-        /// Held while versions are swept.
-        pub(super) version_sweep: Mutex<()> = Mutex::default(),
-        pub(super) has_unswept_versions: AtomicBool = AtomicBool::default(),
-        pub(super) db: Arc<Database> = Arc::clone(db),
-        pub(super) catalog: Arc<Catalog> = Arc::clone(catalog),
+    /// The restore points.
+    pub(crate) struct RestorePoints(db: &Arc<Database>, versions: &Arc<Versions>) {
+        db: Arc<Database> = Arc::clone(db),
+        versions: Arc<Versions> = Arc::clone(versions),
     }
 }
 
@@ -42,36 +47,18 @@ impl RestorePoints {
 
     /// Reads the points from rows that were just opened or loaded.
     pub fn load(&self) -> Result<()> {
-        let points = Points::load(self.db.engine.snapshot()?.as_ref())?;
-        self.has_unswept_versions.store(points.last_number > 0, Ordering::Release);
-        *self.db.points.write() = Arc::new(points);
+        self.db.load_points()?;
+        if self.list().last_number > 0 {
+            self.versions.request_sweep();
+        }
         Ok(())
     }
 
     /// Returns the [`RestorePoint::state`] of the newest point, if the tree has not changed since.
     pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let points = self.db.restore_points();
-        let key = keys::UNCHANGED_SINCE;
-        let since: Option<u64> = self.db.engine.get(key)?.map(|v| decode(key, &v)).transpose()?;
+        let since = self.db.row::<u64>(keys::UNCHANGED_SINCE)?;
         Ok(points.all.last().filter(|newest| since == Some(newest.number)).map(|point| point.state))
-    }
-
-    /// Changes the points while no other transaction commits. Those in progress are retried.
-    pub(super) fn edit_points<T>(
-        &self,
-        mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T>,
-    ) -> Result<T> {
-        self.db.engine.admit()?;
-        let mut state = self.db.commit_state.lock();
-        let mut points = Points::clone(&self.db.restore_points());
-        let mut begun = self.db.begin()?;
-        let (value, changes) =
-            self.db.attempt(&mut begun, &mut |tx| edit(tx, &mut points, &state.stats))?;
-        if self.db.commit(&mut state, begun, &changes)? == Commit::Conflict {
-            return Err(MetadataError::Contended);
-        }
-        *self.db.points.write() = Arc::new(points);
-        Ok(value)
     }
 
     /// Removes those of the points that are not held, and returns their count. Their versions stay
@@ -80,7 +67,7 @@ impl RestorePoints {
         if numbers.is_empty() {
             return Ok(0);
         }
-        let removed = self.edit_points(|tx, points, _| {
+        let removed = self.db.edit_points(|tx, points, _| {
             let chosen = |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
             let mut count = 0;
             for point in points.all.extract_if(.., chosen) {
@@ -89,13 +76,13 @@ impl RestorePoints {
             }
             Ok(count)
         })?;
-        self.has_unswept_versions.store(true, Ordering::Release);
+        self.versions.request_sweep();
         Ok(removed)
     }
 
     /// Keeps an automatic point from expiring for `seconds` of mounted time, and returns it.
     pub fn keep(&self, number: u64, seconds: u64) -> Result<RestorePoint> {
-        self.edit_points(|tx, points, _| {
+        self.db.edit_points(|tx, points, _| {
             let until_s = points.clock.seconds().saturating_add(seconds);
             let point = points.all.iter_mut().find(|point| point.number == number);
             let point = point.ok_or(MetadataError::NotFound)?;
@@ -112,7 +99,7 @@ impl RestorePoints {
             return Ok(());
         }
         // Not by `run`, whose commits count as activity.
-        transact(self.db.engine.as_ref(), |tx| {
+        transact(self.db.engine().as_ref(), |tx| {
             tx.put(keys::MOUNTED_SECONDS, &encode(&points.clock.seconds()));
             Ok(())
         })
@@ -120,18 +107,95 @@ impl RestorePoints {
 
     /// Sets or ends a hold. The references of existing versions follow in the next sweep.
     pub fn hold(&self, number: u64, held: bool) -> Result<()> {
-        self.edit_points(|tx, points, _| {
+        self.db.edit_points(|tx, points, _| {
             let point = points.all.iter_mut().find(|point| point.number == number);
             let point = point.ok_or(MetadataError::NotFound)?;
             point.held = held;
             put_point(tx, point)
         })?;
-        self.has_unswept_versions.store(true, Ordering::Release);
+        self.versions.request_sweep();
         Ok(())
     }
 
-    /// Returns whether a file that gets `root` as its content can be expected to be readable.
-    pub fn is_stored(&self, root: &Cid) -> Result<bool> {
-        Ok(self.catalog.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
+    /// Fixes the moment of a new point, and calls `at_cut` while no transaction commits. It replaces
+    /// any other unfinished point.
+    pub fn begin(
+        &self,
+        kind: PointKind<'_>,
+        now: Timestamp,
+        mut at_cut: impl FnMut(),
+    ) -> Result<RestorePoint> {
+        self.db.edit_points(|tx, points, stats| {
+            if points.all.len() >= MAX_POINTS {
+                return Err(MetadataError::Invalid(
+                    "the volume has 20,000 restore points and scheduled snapshots; keep fewer",
+                ));
+            }
+            at_cut();
+            let number = points.last_number + 1;
+            let point = RestorePoint {
+                number,
+                created: now,
+                first_new_ino: self.db.numbers_from().0,
+                state: self.unchanged_state()?.unwrap_or(number),
+                schedule: kind.schedule().map(str::to_owned),
+                files: stats.files,
+                directories: stats.directories,
+                bytes: stats.bytes,
+                is_before_burst: matches!(kind, PointKind::BeforeBurst),
+                mounted_s: points.clock.seconds(),
+                ..RestorePoint::default()
+            };
+            tx.put(LAST_NUMBER.to_vec(), &number);
+            tx.inner.put(keys::UNCHANGED_SINCE, &encode(&number));
+            tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
+            points.last_number = number;
+            points.unfinished = Some(point.clone());
+            Ok(point)
+        })
+    }
+
+    /// Completes a point. `commits` are the files that had uncommitted data at its moment; their
+    /// blocks must be durable.
+    pub fn finish(
+        &self,
+        mut point: RestorePoint,
+        commits: &[ContentCommit],
+    ) -> Result<RestorePoint> {
+        for page in commits.chunks(PAGE) {
+            let points = self.db.restore_points();
+            let old_bytes: u64 = self.db.run(|tx| {
+                // The point now differs from the committed tree.
+                tx.inner.delete(keys::UNCHANGED_SINCE);
+                page.iter().map(|commit| replace_version(tx, &points, &point, commit)).sum()
+            })?;
+            let new_bytes: u64 = page.iter().map(|commit| commit.size).sum();
+            point.bytes = point.bytes.saturating_add(new_bytes).saturating_sub(old_bytes);
+            point.state = point.number;
+            self.versions.request_sweep();
+        }
+        self.db.edit_points(|tx, points, _| {
+            points
+                .unfinished
+                .take_if(|one| one.number == point.number)
+                .ok_or(MetadataError::NotFound)?;
+            if let Some(previous) = points.all.last_mut().filter(|previous| previous.end.is_none())
+            {
+                previous.end_at(&point);
+                put_point(tx, previous)?;
+            }
+            points.all.push(point.clone());
+            put_point(tx, &point)
+        })?;
+        Ok(point)
+    }
+
+    /// Gives up the unfinished point.
+    pub fn abandon(&self) -> Result<()> {
+        self.versions.request_sweep();
+        self.db.edit_points(|_, points, _| {
+            points.unfinished = None;
+            Ok(())
+        })
     }
 }

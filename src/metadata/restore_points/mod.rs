@@ -11,9 +11,8 @@
 
 pub(super) mod browse;
 pub(super) mod browsing;
-mod capture;
+pub(super) mod capture;
 mod clock;
-mod create;
 pub(super) mod deltas;
 pub(super) mod manage;
 pub(super) mod reader;

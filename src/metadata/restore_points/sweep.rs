@@ -3,15 +3,19 @@
 //! Also finds the directory entries that were removed or replaced after a restore point. It reads only
 //! their versions, so the cost follows the changes and not the size of the tree.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::manage::RestorePoints;
+use parking_lot::{Mutex, MutexGuard};
+
 use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
-use crate::metadata::database::Tx;
+use crate::metadata::catalog::references::{release_content, retain_content};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
+use crate::types::macros::component;
 use crate::types::{Cid, Ino, Name, Timestamp};
 
 /// Versions examined per transaction.
@@ -56,10 +60,10 @@ fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(
     let mut version = Version::decode(key, &value)?;
     match (version.content(VersionKey::decode(key)?.row), version.has_reference) {
         (Some(root), false) if seen == SeenBy::Pinned => {
-            version.has_reference = tx.retain_content(&root, Some(now))?;
+            version.has_reference = retain_content(tx, &root, Some(now))?;
         }
         (Some(root), true) if seen != SeenBy::Pinned => {
-            tx.release_content(&root, now.seconds)?;
+            release_content(tx, &root, now.seconds)?;
             version.has_reference = false;
         }
         _ => {}
@@ -73,17 +77,35 @@ fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(
     Ok(())
 }
 
-impl RestorePoints {
+component! {
+    /// The earlier values of rows.
+    pub(crate) struct Versions(db: &Arc<Database>) {
+        /// Held while versions or deltas are swept.
+        sweeping: Mutex<()> = Mutex::default(),
+        is_sweep_due: AtomicBool = AtomicBool::default(),
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl Versions {
+    pub(super) fn request_sweep(&self) {
+        self.is_sweep_due.store(true, Ordering::Release);
+    }
+
+    pub(super) fn exclude_sweeps(&self) -> MutexGuard<'_, ()> {
+        self.sweeping.lock()
+    }
+
     /// Brings the versions in line with the points, if one was removed, held or released since the
     /// last sweep. It reads every version, and stops early once `is_cancelled`.
     pub fn sweep_versions(&self, now: Timestamp, is_cancelled: &dyn Fn() -> bool) -> Result<()> {
-        let _one = self.version_sweep.lock();
-        if !self.has_unswept_versions.swap(false, Ordering::AcqRel) {
+        let _one = self.sweeping.lock();
+        if !self.is_sweep_due.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
         let swept = self.sweep_pages(now, is_cancelled);
         if !matches!(swept, Ok(true)) {
-            self.has_unswept_versions.store(true, Ordering::Release);
+            self.is_sweep_due.store(true, Ordering::Release);
         }
         swept.map(drop)
     }
@@ -95,7 +117,7 @@ impl RestorePoints {
         let mut start = VERSIONS.to_vec();
         let mut predecessor = Predecessor::default();
         while !is_cancelled() {
-            let page = self.db.engine.snapshot()?.page(&start, &end, PAGE)?;
+            let page = self.db.engine().snapshot()?.page(&start, &end, PAGE)?;
             let mut unsettled = Vec::new();
             for (encoded, value) in &page {
                 let key = VersionKey::decode(encoded)?;
@@ -131,8 +153,8 @@ impl RestorePoints {
         }
         // The lock makes the points as old as the rows.
         let (rows, points) = {
-            let _commits = self.db.commit_state.lock();
-            (self.db.engine.snapshot()?, self.db.restore_points())
+            let _commits = self.db.lock();
+            (self.db.engine().snapshot()?, self.db.restore_points())
         };
         let mut predecessor = Predecessor::default();
         each_inode_version(rows.as_ref(), &mut |key, version| {
@@ -155,7 +177,7 @@ impl RestorePoints {
         directory: Option<Ino>,
         visit: &mut dyn FnMut(&RestorePoint, Ino, Name) -> Result<()>,
     ) -> Result<()> {
-        let rows = self.db.engine.snapshot()?;
+        let rows = self.db.engine().snapshot()?;
         let points = self.db.restore_points();
         let table = directory.map_or(vec![keys::DENTRY], |ino| keys::under(keys::DENTRY, ino, b""));
         let mut start = [VERSIONS, table.as_slice()].concat();

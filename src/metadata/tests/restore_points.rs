@@ -49,7 +49,7 @@ fn point(tree: &Namespace, schedule: Option<&str>) -> u64 {
 }
 
 fn sweep(tree: &Namespace) {
-    tree.points.sweep_versions(at(6), &|| false).unwrap();
+    tree.versions.sweep_versions(at(6), &|| false).unwrap();
 }
 
 fn file(tree: &Namespace, parent: Ino, text: &str, content: u8) -> Ino {

@@ -37,7 +37,7 @@ impl OutageContext<'_> {
         let lead =
             format!("Backend \"{}\" has been unreachable for {}", backend.id, rough(elapsed));
 
-        let coverage = self.namespace.catalog.coverage();
+        let coverage = self.namespace.holdings.coverage();
         let is_affected = |holders: &Holders, reachable: usize| {
             holders.copies.iter().any(|copy| copy.id == backend.id)
                 && self.reachable_domains(holders).len() == reachable

@@ -235,7 +235,7 @@ impl Checkpointer {
             namespace.notes.write(&Note::LastSession, &session.ownership.session())?;
             namespace.engine().persist()?;
         }
-        namespace.chains.start_journal(options.writer.stream(), state.floor);
+        namespace.journal.start_journal(options.writer.stream(), state.floor);
         registry.set_ownership(Arc::clone(&session.ownership));
         let checkpointer = Arc::new(Self {
             namespace,

@@ -146,7 +146,7 @@ impl Follower {
     pub fn open(namespace: Arc<Namespace>, volume: VolumeId, checkpoints: &Path) -> Result<Self> {
         std::fs::create_dir_all(checkpoints)?;
         mirror::remove_manifests(checkpoints)?;
-        namespace.loader.reset_checkpoint(0)?;
+        namespace.updater.reset_checkpoint(0)?;
         namespace.notes.remove(&[Note::Lineage, Note::LastChange, Note::LastRecord])?;
         let text = namespace.notes.read::<String>(&Note::FollowedManifest)?;
         let progress = FollowProgress {
@@ -359,7 +359,7 @@ impl Follower {
         reader.inspect(|reader| reader.set_updating(true));
         let changing = |ino| reader.into_iter().for_each(|reader| reader.invalidate(ino));
         let published =
-            namespace.loader.prepare_update(update, &changing).map_err(Into::into).and_then(
+            namespace.updater.prepare_update(update, &changing).map_err(Into::into).and_then(
                 |prepared| {
                     let mut prepared = Some(prepared);
                     let mut commit = || {

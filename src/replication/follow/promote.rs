@@ -44,7 +44,7 @@ impl Follower {
         namespace.notes.remove(&[Note::FollowedManifest])?;
         mirror::prune(&self.checkpoints, manifest)?;
         let epoch = survey.highest_epoch();
-        namespace.loader.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
+        namespace.updater.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
 
         let mut history = LocalHistory::of(manifest);
         let mut tip = Version::of(manifest);
@@ -64,10 +64,10 @@ impl Follower {
         let unsent = roll_back(namespace, &unsent, &incomplete)?;
         self.adopt_events(manifest, survey)?;
 
-        namespace.chains.note_covered(&tip)?;
+        namespace.journal.note_covered(&tip)?;
         history.last_change = Some(tip);
         history.store(namespace)?;
-        namespace.loader.reset_checkpoint(manifest.sequence)?;
+        namespace.updater.reset_checkpoint(manifest.sequence)?;
         namespace.engine().persist()?;
         fs::write(self.checkpoints.join(INHERITED), "")?;
         let name = format!("manifest-{:012}.json", manifest.sequence);

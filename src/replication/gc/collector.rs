@@ -413,9 +413,9 @@ impl Pass<'_> {
                 None => Ok(()),
             }
         };
-        namespace.points.each_file_version(&mut |version| keep_version(&version.root))?;
+        namespace.versions.each_file_version(&mut |version| keep_version(&version.root))?;
         for delta in
-            namespace.points.version_deltas()?.values().filter(|one| one.previous.is_none())
+            namespace.deltas.version_deltas()?.values().filter(|one| one.previous.is_none())
         {
             delta.base.iter().try_for_each(&mut keep_version)?;
         }

@@ -275,7 +275,7 @@ impl Journal {
             Some(chain) => (chain.id, chain.after, chain.patches),
             None => (
                 getrandom::u64().map_err(std::io::Error::other)?,
-                namespace.chains.journal_position(),
+                namespace.journal.journal_position(),
                 0,
             ),
         };
@@ -322,7 +322,7 @@ impl Journal {
         let mut pending = self.pending.lock();
         pending.captures += 1;
         let capture =
-            namespace.chains.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
+            namespace.journal.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
         let (patches, data) =
             (std::mem::take(&mut pending.patches), std::mem::take(&mut pending.data));
         let ticket =
@@ -458,7 +458,7 @@ impl Journal {
         };
         let checkpoints = self.shared.registry.places().all.iter().map(|one| held(&one.id)).max();
         let records = self.targets().iter().filter_map(in_run).max();
-        self.shared.namespace.chains.change_lag(checkpoints.max(records).unwrap_or(0))
+        self.shared.namespace.journal.change_lag(checkpoints.max(records).unwrap_or(0))
     }
 
     /// Returns the shortest `gather=` of the backends that take records now, if there are any.

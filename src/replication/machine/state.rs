@@ -127,7 +127,7 @@ impl Machine {
         let (epoch, losses) = {
             let mut fleet = fleet.write();
             fleet.set_ceiling(options.cost_ceiling);
-            fleet.set_held(&namespace.catalog.stored_per_backend());
+            fleet.set_held(&namespace.holdings.stored_per_backend());
             (fleet.epoch(), fleet.losses())
         };
         let mut lanes = Lanes::default();
@@ -245,7 +245,7 @@ impl Machine {
     /// Fails on a metadata error; the work remains due.
     pub fn turn(&self) -> Result<Turn, MetadataError> {
         let now = self.clock.now();
-        let held = self.namespace.catalog.stored_per_backend();
+        let held = self.namespace.holdings.stored_per_backend();
         let (given_up, epoch, losses) = {
             let mut fleet = self.fleet.write();
             fleet.set_held(&held);

@@ -154,7 +154,7 @@ pub(crate) fn unreadable(
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
     let lacking =
-        namespace.catalog.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
+        namespace.holdings.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
     if lacking == 0 {
         return Ok(report);
     }

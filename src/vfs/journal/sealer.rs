@@ -101,7 +101,7 @@ impl Sealer {
         // Also drops the change times that have been replicated.
         self.journal.lag();
         if let Some((age, delay)) =
-            self.namespace.chains.uncaptured_age().zip(self.journal.batching_delay())
+            self.namespace.journal.uncaptured_age().zip(self.journal.batching_delay())
         {
             self.replicator.registry().activity().note();
             // Uploads take the whole delay once more, after the commit.

@@ -99,7 +99,7 @@ impl Making {
             grafts.namespace.catalog.set_directory_blocks(ino, Some(&commit))?;
             grafts.replicator.submit(&[blocks.link.cid]);
         }
-        grafts.namespace.inodes.set_origin(ino, origin)?;
+        grafts.namespace.xattrs.set_origin(ino, origin)?;
         grafts.inodes.reload(&[ino])?;
         let inode = grafts.namespace.inode(ino)?;
         grafts.inodes.invalidate_directory_cids(if inode.kind == FileKind::Directory {

@@ -25,7 +25,7 @@ fn describe(
     let id = &spec.id;
     let away = registry.unplugged_for(id)?;
     let missing = namespace
-        .catalog
+        .holdings
         .coverage()
         .files(|holders| holders.copies.iter().all(|copy| copy.id != *id));
     let lacks = if missing > 0 && Removable::of(&spec.url)?.is_complete {

@@ -39,7 +39,7 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
         // A follower reads patches from its own copy of the journal.
         if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
         namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
-        namespace.catalog.save_coverage().map_err(failed)?;
+        namespace.holdings.save_coverage().map_err(failed)?;
         Follower::begin(&namespace, Some(&head)).map_err(failed)?;
         let (backends, _) = found.identify(&options.from, loaded.backends)?;
         write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;

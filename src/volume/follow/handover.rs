@@ -138,7 +138,7 @@ impl Volume {
         let flush = || {
             self.vfs.commit_all().map_err(failed)?;
             let local_only = || {
-                let coverage = self.namespace.catalog.coverage();
+                let coverage = self.namespace.holdings.coverage();
                 coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))
             };
             if !self.wait_until(UPLOAD_DEADLINE, || local_only() == 0) {

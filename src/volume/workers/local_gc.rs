@@ -293,7 +293,7 @@ impl Collector {
         scanned.map_err(failed)?;
         outcome?;
         if let Some(droppable) = &mut droppable {
-            self.namespace.points.each_file_version(&mut |version| {
+            self.namespace.versions.each_file_version(&mut |version| {
                 let root = version.root;
                 if !droppable.contains(&root)
                     || self.namespace.content(&root)?.is_none_or(|record| record.is_elsewhere())

@@ -308,7 +308,7 @@ impl Monitor {
             let cause = capacity_condition(&status.usage, status.used, limits, max_percent);
             self.update_alarm(AlarmKind::Capacity, status.id.as_str(), &cause);
         }
-        let bytes = self.namespace.catalog.bytes_without_holes();
+        let bytes = self.namespace.holdings.bytes_without_holes();
         let limit = capacity.alarm_bytes.0;
         let message = || {
             let (bytes, limit) = (ByteSize(bytes), ByteSize(limit));

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::problem::Problem;
-use super::repair::Fixes;
+use super::repair::{Fixes, Repairer};
 use crate::metadata::catalog::coverage::TrustedSince;
 use crate::metadata::catalog::pins::PinOrder;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
@@ -14,11 +14,9 @@ use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
-use crate::metadata::namespace::directory::Tree;
-use crate::metadata::namespace::entries::{Entries, order_key};
+use crate::metadata::namespace::entries::order_key;
 use crate::metadata::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
 use crate::metadata::namespace::quota::manage;
-use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::namespace::quota::records::UsageRecord;
 use crate::metadata::namespace::snapshots::SnapshotTrees;
 use crate::metadata::records::{
@@ -64,15 +62,11 @@ component! {
     /// Checks and repairs the metadata.
     pub(crate) struct Fsck(
         db: &Arc<Database>,
-        tree: &Arc<Tree>,
-        entries: &Arc<Entries>,
-        quota: &Arc<QuotaManager>,
+        repairer: &Arc<Repairer>,
         snapshots: &Arc<SnapshotTrees>,
     ) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
-        pub(super) tree: Arc<Tree> = Arc::clone(tree),
-        pub(super) entries: Arc<Entries> = Arc::clone(entries),
-        pub(super) quota: Arc<QuotaManager> = Arc::clone(quota),
+        db: Arc<Database> = Arc::clone(db),
+        repairer: Arc<Repairer> = Arc::clone(repairer),
         snapshots: Arc<SnapshotTrees> = Arc::clone(snapshots),
     }
 }
@@ -91,8 +85,8 @@ impl Fsck {
         let kept = self.snapshots.snapshots().unwrap_or_default().into_iter();
         let frozen: u64 = kept.map(|(_, _, note)| note.files + note.directories).sum();
         let (snapshot, stats) = {
-            let commit_state = self.db.commit_state.lock();
-            (self.db.engine.snapshot()?, commit_state.stats.clone())
+            let commit_state = self.db.lock();
+            (self.db.engine().snapshot()?, commit_state.stats().clone())
         };
         let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
         let mut check = Checker {
@@ -121,7 +115,7 @@ impl Fsck {
         let Checker { fixes, found, repairable, .. } = check;
         drop(snapshot);
         if repair && repairable > 0 {
-            self.repair(fixes)?;
+            self.repairer.repair(fixes)?;
             return Ok(repairable);
         }
         Ok(if repair { 0 } else { found })

@@ -2,4 +2,4 @@
 
 pub(crate) mod check;
 pub(crate) mod problem;
-mod repair;
+pub(in crate::metadata) mod repair;

@@ -1,19 +1,23 @@
 //! Applies the repairs that a check collected.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
-use super::check::Fsck;
 use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
+use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
-use crate::metadata::namespace::entries::{NewNode, add_entry};
+use crate::metadata::namespace::directory::Tree;
+use crate::metadata::namespace::entries::{Entries, NewNode, add_entry};
 use crate::metadata::namespace::flags::overriding_flags;
+use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::records::{
     ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode,
 };
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name};
 
 /// Maximum number of rows repaired per transaction.
@@ -65,7 +69,22 @@ impl Fixes {
     }
 }
 
-impl Fsck {
+component! {
+    /// Applies the fixes of a check.
+    pub(crate) struct Repairer(
+        db: &Arc<Database>,
+        tree: &Arc<Tree>,
+        entries: &Arc<Entries>,
+        quota: &Arc<QuotaManager>,
+    ) {
+        db: Arc<Database> = Arc::clone(db),
+        tree: Arc<Tree> = Arc::clone(tree),
+        entries: Arc<Entries> = Arc::clone(entries),
+        quota: Arc<QuotaManager> = Arc::clone(quota),
+    }
+}
+
+impl Repairer {
     pub(super) fn repair(&self, fixes: Fixes) -> Result<()> {
         for page in fixes.rows.chunks(PAGE) {
             self.db.run(|tx| {
@@ -86,12 +105,10 @@ impl Fsck {
         for ino in &fixes.rescues {
             self.rescue(*ino)?;
         }
-        let next = self.db.engine.get(keys::NEXT_INO)?;
-        if let Some(next) = next.map(|value| decode::<u64>(keys::NEXT_INO, &value)).transpose()? {
-            let mut numbers = self.db.numbers.lock();
-            if numbers.end < next {
-                *numbers = next..next;
-            }
+        if let Some(next) = self.db.row::<u64>(keys::NEXT_INO)?
+            && self.db.numbers_end() < next
+        {
+            self.db.restart_numbers(next);
         }
         self.recount()?;
         self.quota.recount_quotas()
@@ -103,7 +120,7 @@ impl Fsck {
             return Ok(());
         }
         let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
-        self.db.engine.snapshot()?.each(&[keys::DENTRY], |key, value| {
+        self.db.engine().snapshot()?.each(&[keys::DENTRY], |key, value| {
             if let (Some(parent), Ok(dentry)) =
                 (keys::number_in(key), decode::<DentryRecord>(key, value))
                 && inodes.contains(&dentry.ino)
@@ -171,8 +188,8 @@ impl Fsck {
 
     pub fn recount(&self) -> Result<()> {
         // Hold the commit lock, so that nothing changes between counting and storing.
-        let mut commit_state = self.db.commit_state.lock();
-        let snapshot = self.db.engine.snapshot()?;
+        let mut commit_state = self.db.lock();
+        let snapshot = self.db.engine().snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut delta = StatsDelta::default();
         let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
@@ -195,11 +212,11 @@ impl Fsck {
                 delta.queue(None, Some(&row));
             }
         })?;
-        let stats = Stats::default().plus(&delta).after(&commit_state.stats);
-        let mut inner = self.db.engine.begin()?;
+        let stats = Stats::default().plus(&delta).after(commit_state.stats());
+        let mut inner = self.db.engine().begin()?;
         inner.put(keys::STATS, &encode(&stats));
         match inner.commit()? {
-            Commit::Done => (commit_state.stats, commit_state.coverage) = (stats, delta.coverage),
+            Commit::Done => commit_state.reset(stats, delta.coverage),
             Commit::Conflict => return Err(MetadataError::Contended),
         }
         Ok(())

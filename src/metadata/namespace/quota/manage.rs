@@ -11,7 +11,6 @@ use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::{Commit, Reader};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
-use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp};
@@ -97,23 +96,22 @@ pub(super) fn usage_key(ino: Ino) -> Vec<u8> {
 
 component! {
     /// Sets, counts and reports directory quotas.
-    pub(crate) struct QuotaManager(db: &Arc<Database>, tree: &Arc<Tree>) {
-        pub(super) db: Arc<Database> = Arc::clone(db),
-        pub(super) tree: Arc<Tree> = Arc::clone(tree),
+    pub(crate) struct QuotaManager(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
     }
 }
 
 impl QuotaManager {
     /// Loads the quotas, and recounts them if a crash interrupted a count.
     pub fn open_quotas(&self) -> Result<()> {
-        let rows = self.db.engine.snapshot()?.below(&[keys::USAGE])?;
+        let rows = self.db.engine().snapshot()?.below(&[keys::USAGE])?;
         let mut again = false;
         let mut found: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
             let Some(ino) = keys::number_in(key).map(Ino) else { continue };
             let limits_key = limits_key(ino);
             let limits =
-                self.db.engine.get(&limits_key)?.and_then(|text| parse(&limits_key, &text));
+                self.db.engine().get(&limits_key)?.and_then(|text| parse(&limits_key, &text));
             match (limits, decode::<UsageRecord>(key, value)) {
                 (Some(limits), Ok(usage)) if usage.counted => {
                     let used = Amount {
@@ -129,9 +127,9 @@ impl QuotaManager {
             return self.recount_quotas();
         }
         if !found.is_empty() {
-            let mut table = self.db.quotas.table();
+            let mut table = self.db.quotas().table();
             table.quotas = found;
-            self.db.quotas.invalidate_chains(&mut table);
+            self.db.quotas().invalidate_chains(&mut table);
         }
         Ok(())
     }
@@ -139,10 +137,10 @@ impl QuotaManager {
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
     pub fn recount_quotas(&self) -> Result<()> {
-        let _one = self.db.quotas.changing.lock();
-        self.db.engine.admit()?;
-        let _sequenced = self.db.commit_state.lock();
-        let snapshot = self.db.engine.snapshot()?;
+        let _one = self.db.quotas().changing.lock();
+        self.db.engine().admit()?;
+        let _sequenced = self.db.lock();
+        let snapshot = self.db.engine().snapshot()?;
         let reader = snapshot.as_ref();
         let all = all_limits(reader)?;
         let counts = if all.is_empty() {
@@ -150,7 +148,7 @@ impl QuotaManager {
         } else {
             count(reader, &|ino| all.contains_key(&ino))?
         };
-        let mut inner = self.db.engine.begin()?;
+        let mut inner = self.db.engine().begin()?;
         reader.each(&[keys::USAGE], |key, _| inner.delete(key))?;
         let mut found = HashMap::new();
         for (ino, limits) in all {
@@ -162,11 +160,11 @@ impl QuotaManager {
         if inner.commit()? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
-        let mut table = self.db.quotas.table();
+        let mut table = self.db.quotas().table();
         let had = !table.quotas.is_empty();
         table.quotas = found;
         if had || !table.quotas.is_empty() {
-            self.db.quotas.invalidate_chains(&mut table);
+            self.db.quotas().invalidate_chains(&mut table);
         }
         Ok(())
     }
@@ -183,14 +181,14 @@ impl QuotaManager {
         now: Timestamp,
         stage: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        let _one = self.db.quotas.changing.lock();
-        self.db.engine.admit()?;
+        let _one = self.db.quotas().changing.lock();
+        self.db.engine().admit()?;
         let snapshot = {
             // Hold the commit lock, so that nothing changes between creating the quota and taking
             // the snapshot to count.
-            let mut commit_state = self.db.commit_state.lock();
+            let mut commit_state = self.db.lock();
             let (known, quotas) = {
-                let table = self.db.quotas.table();
+                let table = self.db.quotas().table();
                 (table.quotas.get(&ino).copied(), table.quotas.len())
             };
             if known.is_none() && quotas >= MAX_QUOTAS {
@@ -204,15 +202,16 @@ impl QuotaManager {
             let staged = known.map_or(0, |known| known.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
             self.put_quota(&mut commit_state, ino, Some(quota), now)
-                .and_then(|()| self.db.engine.snapshot())
+                .and_then(|()| self.db.engine().snapshot())
         };
         let counted = snapshot.and_then(|snapshot| {
             stage()?;
             self.count_quota(ino, snapshot.as_ref())
         });
         if counted.is_err() {
-            let mut commit_state = self.db.commit_state.lock();
-            let left = self.db.quotas.table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
+            let mut commit_state = self.db.lock();
+            let left =
+                self.db.quotas().table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
             if left && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
                 tracing::warn!(
                     %error, %ino,
@@ -226,15 +225,15 @@ impl QuotaManager {
     /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
     fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<()> {
         let counted = count(reader, &|at| at == ino)?.remove(&ino).unwrap_or_default();
-        self.db.engine.admit()?;
-        let _sequenced = self.db.commit_state.lock();
-        let mut table = self.db.quotas.table();
+        self.db.engine().admit()?;
+        let _sequenced = self.db.lock();
+        let mut table = self.db.quotas().table();
         // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
         let mut new = *quota;
         new.used.add(counted, 1);
         new.counted = true;
-        let mut inner = self.db.engine.begin()?;
+        let mut inner = self.db.engine().begin()?;
         inner.put(&usage_key(ino), &new.row());
         if inner.commit()? == Commit::Conflict {
             return Err(MetadataError::Contended);
@@ -244,10 +243,10 @@ impl QuotaManager {
     }
 
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<()> {
-        let _one = self.db.quotas.changing.lock();
-        self.db.engine.admit()?;
-        let mut commit_state = self.db.commit_state.lock();
-        if !self.db.quotas.table().quotas.contains_key(&ino) {
+        let _one = self.db.quotas().changing.lock();
+        self.db.engine().admit()?;
+        let mut commit_state = self.db.lock();
+        if !self.db.quotas().table().quotas.contains_key(&ino) {
             return Err(MetadataError::NoAttribute);
         }
         self.put_quota(&mut commit_state, ino, None, now)
@@ -261,8 +260,7 @@ impl QuotaManager {
         quota: Option<Quota>,
         now: Timestamp,
     ) -> Result<()> {
-        let mut begun = self.db.begin()?;
-        let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
+        self.db.run_locked(commit_state, self.db.begin()?, |tx| {
             let mut inode = tx.directory(ino)?;
             let key = limits_key(ino);
             if let Some(quota) = quota {
@@ -283,22 +281,17 @@ impl QuotaManager {
             tx.put_inode(ino, &inode);
             Ok(())
         })?;
-        // The commit lock is held, so no other transaction can have changed the rows that were
-        // read.
-        if self.db.commit(commit_state, begun, &changes)? == Commit::Conflict {
-            return Err(MetadataError::Contended);
-        }
-        let mut table = self.db.quotas.table();
+        let mut table = self.db.quotas().table();
         let Some(quota) = quota else {
             table.drop_quota(ino);
-            self.db.quotas.invalidate_chains(&mut table);
+            self.db.quotas().invalidate_chains(&mut table);
             return Ok(());
         };
         if table.quotas.insert(ino, quota).is_none() {
-            self.db.quotas.invalidate_chains(&mut table);
+            self.db.quotas().invalidate_chains(&mut table);
         }
         if !quota.counted {
-            let get: Getter<'_> = &|key| self.db.engine.get(key);
+            let get: Getter<'_> = &|key| self.db.engine().get(key);
             table.adopt_staged(ino, &|file| {
                 let key = keys::inode(file);
                 let Some(row) = get(&key)? else { return Ok(false) };

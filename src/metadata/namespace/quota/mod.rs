@@ -13,8 +13,8 @@
 //! commit converts it to usage. Limits are checked under one lock, both at commit and when growth
 //! is staged, so concurrent writers cannot exceed them.
 
-mod charge;
+pub(in crate::metadata) mod charge;
 pub(crate) mod ledger;
 pub(crate) mod manage;
 pub(crate) mod records;
-mod usage;
+pub(in crate::metadata) mod usage;

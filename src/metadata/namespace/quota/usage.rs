@@ -3,14 +3,24 @@
 use std::sync::Arc;
 
 use super::ledger::{Getter, detached_directory_error, find_quota_chain, getter};
-use super::manage::QuotaManager;
 use super::records::QuotaUsage;
+use crate::metadata::database::Database;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
+use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, decode};
+use crate::types::macros::component;
 use crate::types::{FileKind, Ino};
 
-impl QuotaManager {
+component! {
+    /// Reports the usage of quotas, and charges uncommitted writes to them.
+    pub(crate) struct QuotaMeter(db: &Arc<Database>, tree: &Arc<Tree>) {
+        db: Arc<Database> = Arc::clone(db),
+        tree: Arc<Tree> = Arc::clone(tree),
+    }
+}
+
+impl QuotaMeter {
     /// Records that uncommitted writes make a file `growth` bytes longer (or shorter) than its
     /// stored size. Set `forced` if the growth has already happened and cannot be refused.
     pub fn stage_growth(&self, ino: Ino, growth: i64, forced: bool) -> Result<()> {
@@ -19,7 +29,7 @@ impl QuotaManager {
         }
         loop {
             let moves = {
-                let mut table = self.db.quotas.table();
+                let mut table = self.db.quotas().table();
                 if let Some(entry) = table.staged.get(&ino) {
                     let chain = Arc::clone(&entry.chain);
                     let old = entry.growth;
@@ -34,13 +44,13 @@ impl QuotaManager {
                 Err(MetadataError::NotFound) if forced => return Ok(()),
                 other => other?,
             };
-            let chain = self.db.quotas.chain_of(&|key| self.db.engine.get(key), ino, &inode)?;
+            let chain = self.db.quotas().chain_of(&|key| self.db.engine().get(key), ino, &inode)?;
             let Some(chain) = chain else {
                 // The inode may have moved between the reads. If so, the retry finds it.
                 self.ensure_attached(ino)?;
                 continue;
             };
-            let mut table = self.db.quotas.table();
+            let mut table = self.db.quotas().table();
             // If any inode has moved, the chain may be outdated, so retry.
             if table.moves == moves {
                 return table.stage(ino, chain, growth, growth, forced);
@@ -50,7 +60,7 @@ impl QuotaManager {
 
     /// Fails if, within one snapshot, the inode is linked below a directory that does not exist.
     fn ensure_attached(&self, ino: Ino) -> Result<()> {
-        let snapshot = self.db.engine.snapshot()?;
+        let snapshot = self.db.engine().snapshot()?;
         let get = getter(snapshot.as_ref());
         let key = keys::inode(ino);
         let Some(row) = get(&key)? else { return Ok(()) };
@@ -66,23 +76,23 @@ impl QuotaManager {
             return Ok(Vec::new());
         }
         let inode = self.tree.inode(ino)?;
-        let get: Getter<'_> = &|key| self.db.engine.get(key);
+        let get: Getter<'_> = &|key| self.db.engine().get(key);
         let chain = match inode.kind {
-            FileKind::Directory => self.db.quotas.chain(get, ino)?,
-            _ => self.db.quotas.chain_of(get, ino, &inode)?,
+            FileKind::Directory => self.db.quotas().chain(get, ino)?,
+            _ => self.db.quotas().chain_of(get, ino, &inode)?,
         };
-        let table = self.db.quotas.table();
+        let table = self.db.quotas().table();
         let usage = |at: &Ino| table.quotas.get(at).map(|quota| quota.usage(*at));
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
     pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         let mut all: Vec<QuotaUsage> =
-            self.db.quotas.table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
+            self.db.quotas().table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
         all.sort_by_key(|quota| quota.ino);
         let mut below = Vec::new();
         for quota in all {
-            let get: Getter<'_> = &|key| self.db.engine.get(key);
+            let get: Getter<'_> = &|key| self.db.engine().get(key);
             let path = find_quota_chain(get, quota.ino, &|at| at == ino)?;
             if path.is_some_and(|path| !path.is_empty()) {
                 below.push(quota);

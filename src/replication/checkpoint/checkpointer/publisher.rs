@@ -310,7 +310,7 @@ impl<'c> Publisher<'c> {
         let sequence = segments::last_record(source, journal, stream)?;
         let last = Version { writer: stream.to_string(), sequence };
         let is_known = if stream == checkpointer.options.writer.stream() {
-            sequence <= checkpointer.namespace.chains.journal_position()
+            sequence <= checkpointer.namespace.journal.journal_position()
         } else {
             checkpointer.registry.access() == BackendAccess::Write
                 && last.is_in(&checkpointer.history().vector)

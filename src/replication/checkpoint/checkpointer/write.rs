@@ -31,7 +31,7 @@ impl Checkpointer {
     /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
     pub(super) fn has_changes(&self) -> Result<bool> {
         let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
-        Ok(self.namespace.chains.journal_position() > newest || self.namespace.has_marks()?)
+        Ok(self.namespace.journal.journal_position() > newest || self.namespace.has_marks()?)
     }
 
     pub(super) fn needs_base(&self, state: &State) -> bool {
@@ -112,7 +112,7 @@ impl Checkpointer {
         if !base && !self.has_changes()? {
             return Ok(None);
         }
-        let sequence = self.namespace.chains.reserve_checkpoint(sequence);
+        let sequence = self.namespace.journal.reserve_checkpoint(sequence);
         let start = Instant::now();
         let dir = &self.options.dir;
         let mut versions = self.advance_history(sequence)?;

@@ -41,9 +41,9 @@ impl<'v> DeltaWriter<'v> {
             return Ok(false);
         }
         let tip = self.earlier.remove(&commit.ino);
-        if let Some(known) = deltas.namespace.points.version_delta(&root)? {
+        if let Some(known) = deltas.namespace.deltas.version_delta(&root)? {
             self.tips.extend(tip.filter(|tip| tip.root == root).map(|tip| (commit.ino, tip)));
-            let is_complete = deltas.namespace.points.deltas_to_rebuild(&root)?.is_some();
+            let is_complete = deltas.namespace.deltas.deltas_to_rebuild(&root)?.is_some();
             return Ok(is_complete && known.ino == commit.ino);
         }
         let previous = match tip {
@@ -62,7 +62,7 @@ impl<'v> DeltaWriter<'v> {
             has_base_reference: false,
         };
         deltas.store.sync_appended()?;
-        if !deltas.namespace.points.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
+        if !deltas.namespace.deltas.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
             return Ok(false);
         }
         deltas.replicator.submit(&[data_root]);
@@ -84,7 +84,7 @@ fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bo
     Ok(tip.base == edit.base.content
         && tip.length < MAX_DELTA_CHAIN
         && tip.leaves.keys().all(|index| edit.changes.leaves.contains_key(index))
-        && deltas.namespace.points.deltas_to_rebuild(&tip.root)?.is_some())
+        && deltas.namespace.deltas.deltas_to_rebuild(&tip.root)?.is_some())
 }
 
 fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {

@@ -228,12 +228,12 @@ impl RestorePointKeeper {
     /// Deletes the versions and deltas of removed points, and updates the references of held ones.
     pub fn sweep(&self) -> Result<()> {
         let is_cancelled = || self.shutdown.is_triggered();
-        self.namespace.points.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
+        self.namespace.versions.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
         let is_local = |block: &Cid| {
             self.store.contains(block).map_err(|error| MetadataError::Storage(error.to_string()))
         };
         for _ in 0..SWEEP_ATTEMPTS {
-            if self.namespace.points.sweep_deltas(self.clock.now(), &is_local).map_err(failed)? {
+            if self.namespace.deltas.sweep_deltas(self.clock.now(), &is_local).map_err(failed)? {
                 break;
             }
             let Some(vfs) = self.vfs.upgrade() else { break };

@@ -1,0 +1,328 @@
+//! Changes content records within a transaction: their references, replicas and queue rows.
+
+use super::backends::count_content;
+use super::pins::index_pin;
+use super::policy_set::merge_policies;
+use super::staged::remove_staged;
+use crate::metadata::database::Tx;
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::journal::chain::Chain;
+use crate::metadata::journal::chain_rows::chain_of;
+use crate::metadata::keys;
+use crate::metadata::namespace::quota::charge::charge_resize;
+use crate::metadata::records::{
+    ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, damaged, decode,
+    encode,
+};
+use crate::types::{Cid, Ino, Timestamp};
+
+/// New content to commit for a file.
+#[derive(Debug, Clone)]
+pub struct ContentCommit {
+    /// The file's inode number.
+    pub ino: Ino,
+    /// Its [`InodeRecord::version`] when sealing began.
+    pub version: u64,
+    /// Root of the new content; `None` for the empty file.
+    pub root: Option<Cid>,
+    /// The record to insert if the root is new to the volume. `copies` holds the local replica;
+    /// `refs` is set by the commit.
+    pub record: ContentRecord,
+    /// Whether the content is shared from another file. If so, it must still be referenced at
+    /// commit time, because unreferenced content can be garbage-collected at any time.
+    pub shared: bool,
+    /// Whether backend replicas are required. If so, the queue row is written in the same
+    /// transaction.
+    pub enqueue: bool,
+    /// New size of the file.
+    pub size: u64,
+    /// New modification time. Also becomes the ctime if it is later than the current one.
+    pub mtime: Timestamp,
+}
+
+impl ContentCommit {
+    /// Returns the record of the file after this commit.
+    pub(crate) fn applied_to(&self, before: &InodeRecord) -> InodeRecord {
+        InodeRecord {
+            content: self.root,
+            profile: self.record.profile.clone(),
+            size: self.size,
+            holes: self.record.holes,
+            mtime: self.mtime,
+            ctime: before.ctime.max(self.mtime),
+            version: before.version + 1,
+            ..before.clone()
+        }
+    }
+}
+
+/// Callback that edits a content record and sets, keeps or clears its queue row.
+pub type ContentChange<'a> = dyn FnMut(&Cid, &mut ContentRecord, &mut Option<QueueRecord>) + 'a;
+
+pub(super) fn put_content(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    before: Option<&ContentRecord>,
+    after: &ContentRecord,
+) -> Result<()> {
+    count_content(tx, before, Some(after))?;
+    tx.put(keys::of_cid(keys::CONTENT, root), after);
+    Ok(())
+}
+
+fn set_queue(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    before: Option<&QueueRecord>,
+    after: Option<&QueueRecord>,
+) {
+    if before == after {
+        return;
+    }
+    tx.delta.queue(before, after);
+    let key = keys::of_cid(keys::QUEUE, root);
+    match after {
+        Some(row) => tx.inner.put(&key, &encode(row)),
+        None => tx.inner.delete(&key),
+    }
+}
+
+/// Drops one reference to `root` at approximately `at_s`, and returns whether a backend holds a
+/// replica. At zero references the record stays for garbage collection but is no longer a pin.
+pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, at_s: i64) -> Result<bool> {
+    let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
+        return Ok(false);
+    };
+    let mut after = before.clone();
+    after.refs = after.refs.saturating_sub(1);
+    if after.refs == 0 {
+        // The period in which the content can be restored starts here.
+        after.accessed_s = after.accessed_s.max(at_s);
+    }
+    put_content(tx, root, Some(&before), &after)?;
+    if after.refs == 0 {
+        let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
+        set_queue(tx, root, row.as_ref(), None);
+        index_pin(tx, root, (Some(&before), row.as_ref()), (Some(&after), None));
+    }
+    Ok(before.is_elsewhere())
+}
+
+/// Returns the root that recovery can fall back on if the file's newest content is lost: the
+/// current root if a backend holds it, otherwise the previously recorded fallback.
+pub(crate) fn settled_content(tx: &Tx<'_>, inode: &InodeRecord) -> Result<Option<Cid>> {
+    let Some(root) = inode.content else { return Ok(inode.former) };
+    let record: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, &root))?;
+    let settled = record.is_some_and(|record| record.is_elsewhere());
+    Ok(if settled { Some(root) } else { inode.former })
+}
+
+/// Adds a reference to `root`, which a file referenced in the engine snapshot `moment`.
+pub(crate) fn share_content(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    moment: &dyn Reader,
+    now: Timestamp,
+) -> Result<()> {
+    let key = keys::of_cid(keys::CONTENT, root);
+    let before: Option<ContentRecord> = tx.get(&key)?;
+    if let Some(record) = before.as_ref().filter(|record| record.refs > 0) {
+        let after = ContentRecord { refs: record.refs + 1, ..record.clone() };
+        return put_content(tx, root, before.as_ref(), &after);
+    }
+    // The last reference was dropped after the snapshot. Queue the content so that its replicas
+    // are checked again.
+    let record = match &before {
+        Some(record) => record.clone(),
+        None => match moment.get(&key)? {
+            Some(value) => decode(&key, &value)?,
+            None => {
+                return Err(damaged(
+                    &key,
+                    "a file refers to this content, but its record is missing",
+                ));
+            }
+        },
+    };
+    let after = ContentRecord { refs: 1, ..record };
+    let row = QueueRecord::new(now);
+    put_content(tx, root, before.as_ref(), &after)?;
+    set_queue(tx, root, None, Some(&row));
+    index_pin(tx, root, (before.as_ref(), None), (Some(&after), Some(&row)));
+    Ok(())
+}
+
+/// Adds a reference to `root` for an earlier version of a file. Returns false if the content is
+/// no longer stored.
+///
+/// Unreferenced content is queued at `now` to have its replicas checked. Without `now`, this
+/// transaction has just released it, and its committed queue row returns.
+pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>) -> Result<bool> {
+    let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
+        return Ok(false);
+    };
+    if now.is_some() && before.refs == 0 && before.good_copies().next().is_none() {
+        return Ok(false);
+    }
+    let after = ContentRecord { refs: before.refs + 1, ..before.clone() };
+    put_content(tx, root, Some(&before), &after)?;
+    if before.refs == 0 {
+        let row = match now {
+            Some(now) => Some(QueueRecord::new(now)),
+            None => tx.db.row(&keys::of_cid(keys::QUEUE, root))?,
+        };
+        set_queue(tx, root, None, row.as_ref());
+        index_pin(tx, root, (Some(&before), None), (Some(&after), row.as_ref()));
+    }
+    Ok(true)
+}
+
+/// Attaches `root` to a file; `new` is true if the file had different content before. An
+/// existing record keeps its replicas and gains the new ones. While it is referenced, its
+/// replica limits only increase.
+pub(crate) fn take_content(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    commit: &ContentCommit,
+    new: bool,
+) -> Result<()> {
+    let before: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
+    let mut after =
+        before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
+    after.refs += u64::from(new);
+    merge_copies(&mut after.copies, &commit.record.copies);
+    // Unreferenced content carries no policy requirements from other files.
+    let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
+    let raised =
+        was_unreferenced || commit.record.target > after.target || commit.record.min > after.min;
+    if was_unreferenced {
+        after.policies.clone_from(&commit.record.policies);
+        (after.min, after.target, after.max) =
+            (commit.record.min, commit.record.target, commit.record.max);
+    } else {
+        merge_policies(&mut after.policies, &commit.record.policies);
+        tx.db.prune_policies(&mut after.policies);
+        after.min = after.min.max(commit.record.min);
+        after.target = after.target.max(commit.record.target);
+        after.max = after.max.max(commit.record.max);
+    }
+    after.holes = after.holes.max(commit.record.holes);
+    if raised {
+        // This state ignores backend replicas, so at worst it is too low. The replication queue
+        // re-evaluates it.
+        after.pin = commit.record.pin;
+    }
+    if before.as_ref() != Some(&after) {
+        put_content(tx, root, before.as_ref(), &after)?;
+    }
+    let row: Option<QueueRecord> = match before {
+        Some(_) => tx.get(&keys::of_cid(keys::QUEUE, root))?,
+        // Content that is new to the volume has no queue row.
+        None => None,
+    };
+    let short = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
+    // Writing a file requeues a cancelled replication.
+    let needs_enqueue = row.as_ref().is_none_or(|row| row.cancelled);
+    // Prefer the commit time, because users can set a file's mtime to anything.
+    let since = match commit.record.created_s {
+        0 => commit.mtime,
+        seconds => Timestamp { seconds, nanoseconds: 0 },
+    };
+    let new = (commit.enqueue && short && needs_enqueue).then(|| QueueRecord::new(since));
+    let new = new.or_else(|| row.clone());
+    set_queue(tx, root, row.as_ref(), new.as_ref());
+    index_pin(tx, root, (before.as_ref(), row.as_ref()), (Some(&after), new.as_ref()));
+    Ok(())
+}
+
+/// Records content that is stored, and that no file refers to yet.
+pub(crate) fn put_unreferenced(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<()> {
+    let Some(root) = &commit.root else { return Ok(()) };
+    let before: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
+    if before.as_ref().is_some_and(|record| record.refs > 0) {
+        return Ok(());
+    }
+    let mut copies = before.as_ref().map(|record| record.copies.clone()).unwrap_or_default();
+    merge_copies(&mut copies, &commit.record.copies);
+    let after = ContentRecord { refs: 0, copies, ..commit.record.clone() };
+    put_content(tx, root, before.as_ref(), &after)
+}
+
+/// Performs one update of `Catalog::update_contents`, given the rows that this transaction
+/// has read.
+pub(crate) fn update_content(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    before: &ContentRecord,
+    row: Option<&QueueRecord>,
+    change: &mut ContentChange<'_>,
+) -> Result<()> {
+    let mut after = before.clone();
+    let mut new_row = row.cloned();
+    change(root, &mut after, &mut new_row);
+    after.refs = before.refs;
+    if after.refs == 0 {
+        new_row = None;
+    }
+    if after != *before {
+        put_content(tx, root, Some(before), &after)?;
+    }
+    set_queue(tx, root, row, new_row.as_ref());
+    index_pin(tx, root, (Some(before), row), (Some(&after), new_row.as_ref()));
+    Ok(())
+}
+
+pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<bool> {
+    let before: InodeRecord = match tx.inode(commit.ino) {
+        Ok(inode) if inode.version == commit.version => inode,
+        Ok(_) | Err(MetadataError::NotFound) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    let changed = before.content != commit.root;
+    if let Some(root) = &commit.root {
+        if changed && commit.shared {
+            let shared: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
+            if shared.is_none_or(|record| record.refs == 0) {
+                return Ok(false);
+            }
+        }
+        take_content(tx, root, commit, changed)?;
+    }
+    let is_all =
+        |chain: Chain| !chain.is_sealed(&before) && chain.ends_at(commit.size, commit.mtime);
+    if chain_of(tx, commit.ino)?.is_some_and(is_all) {
+        tx.journal.unchanged.insert(commit.ino.0);
+    }
+    let mut inode = commit.applied_to(&before);
+    if let Some(root) = before.content.as_ref().filter(|_| changed)
+        && release_content(tx, root, before.ctime.max(commit.mtime).seconds)?
+    {
+        inode.former = Some(*root);
+    }
+    tx.delta.inode(Some(&before), Some(&inode));
+    charge_resize(tx, commit.ino, &before, &inode)?;
+    tx.put_inode(commit.ino, &inode);
+    remove_staged(tx, commit.ino)?;
+    Ok(true)
+}
+
+/// Merges `new` replicas into `into`. An existing replica on the same backend is replaced if it
+/// is lost, corrupt or released, or if it was only claimed and is now verified.
+pub(crate) fn merge_copies(into: &mut Vec<CopyRecord>, new: &[CopyRecord]) {
+    for copy in new {
+        match into.iter_mut().find(|held| held.backend == copy.backend) {
+            None => into.push(copy.clone()),
+            Some(held) => {
+                let better = match held.state {
+                    CopyState::Lost | CopyState::Corrupt | CopyState::Released => true,
+                    CopyState::Claimed => copy.state == CopyState::Verified,
+                    CopyState::Verified => false,
+                };
+                if better {
+                    held.clone_from(copy);
+                }
+            }
+        }
+    }
+}

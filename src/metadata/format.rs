@@ -1,0 +1,23 @@
+//! The format versions of a volume's keys and records.
+
+/// The format version of a volume's keys and records.
+///
+/// - 2: `holes` in inodes and content records; runs of whole leaves in staged bitmaps.
+/// - 3: policies and times in content records; backend rows.
+/// - 4: event severity, backend and count; event rows stay until they are sealed.
+/// - 5: pin indexes.
+/// - 6: the queue is ordered by verified replicas.
+/// - 7: replicas are counted by state.
+/// - 8: snapshots; an index of pins by backend.
+/// - 9: `former` in inodes.
+/// - 10: indexes of pins by size and by age.
+/// - 11: small synced files are stored inline in their staged records.
+/// - 12: small appends are stored inline too.
+///
+/// Opening an older format builds the missing indexes and counters. Older rows are read without
+/// being rewritten.
+pub(super) const FORMAT: u32 = 12;
+
+/// The format from the first restore point on. An older version would change rows without keeping
+/// their previous values.
+pub(super) const FORMAT_WITH_RESTORE_POINTS: u32 = 13;
