@@ -32,16 +32,20 @@ mod restore_points;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use self::catalog::contents::Catalog;
 pub(crate) use self::catalog::coverage::Holders;
 pub(crate) use self::catalog::notes::Note;
 #[cfg(test)]
 pub(crate) use self::catalog::notes::NoteRecord;
 pub use self::catalog::pins::{PinOrder, PinPage, PinRow, Risk};
+pub(crate) use self::catalog::policies::PolicyRows;
 pub use self::catalog::policy_set::{KeepStrictest, merge_policies};
 pub use self::catalog::references::ContentCommit;
+pub(crate) use self::catalog::staged::StagedRows;
 pub use self::catalog::stats::Stats;
 pub use self::checkpoint::change::Change;
 pub use self::checkpoint::dirty_marks::MarkToken;
+pub(crate) use self::database::Database;
 pub use self::engine::embedded::EmbeddedEngine;
 #[cfg(any(test, fuzzing))]
 pub use self::engine::embedded::fuzz_log;
@@ -54,31 +58,43 @@ pub use self::events::{
     check_event_file, check_events_of,
 };
 pub use self::history::{History, HistoryQuery, HistorySeries, Metric, Unit};
+pub(crate) use self::journal::capture::RecordSource;
 pub(crate) use self::journal::chain::Chain;
+pub(crate) use self::journal::chains::Chains;
 pub(crate) use self::journal::tracker::JournalCover;
 pub(crate) use self::namespace::compare::{Compared, Comparison, Pair, TreeNode};
 pub use self::namespace::directory::DirectoryPage;
+pub(crate) use self::namespace::directory::Tree;
+pub(crate) use self::namespace::entries::Entries;
 pub use self::namespace::entries::{Created, NewNode, Removed};
 pub(crate) use self::namespace::flags::{InodeFlags, overriding_flags};
 pub use self::namespace::fsck::problem::Problem;
+pub(crate) use self::namespace::inodes::InodeEditor;
 pub use self::namespace::inodes::SetAttributes;
 pub use self::namespace::limits::SNAPSHOTS_FOLDER;
 pub(crate) use self::namespace::origin::{DIRECTORY_PROFILE, EntriesDigest, Origin};
 pub(crate) use self::namespace::path_finder::PathFinder;
 pub(crate) use self::namespace::permissions::{Principal, TreeCheck};
+pub(crate) use self::namespace::quota::manage::QuotaManager;
 #[cfg(test)]
 pub(crate) use self::namespace::quota::records::{OrphanRecord, UsageRecord};
 pub use self::namespace::quota::records::{QuotaLimits, QuotaUsage};
+pub(crate) use self::namespace::quota::usage::QuotaMeter;
 pub use self::namespace::rename::RenameMode;
+pub(crate) use self::namespace::rename::Renamer;
 pub use self::namespace::snapshots::SnapshotNote;
+pub(crate) use self::namespace::snapshots::SnapshotTrees;
 pub(crate) use self::namespace::tree_copy::Restoration;
 pub use self::namespace::tree_copy::TreeCounts;
 pub(crate) use self::namespace::view::TreeView;
+pub(crate) use self::namespace::xattrs::XattrEditor;
 pub use self::open::Namespace;
 pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,
 };
+pub(crate) use self::restore_points::browse::Views;
 pub(crate) use self::restore_points::browsing::RESTORE_POINTS_FOLDER;
-pub(crate) use self::restore_points::deltas::{MAX_DELTA_CHAIN, VersionDelta};
+pub(crate) use self::restore_points::deltas::{DeltaRows, MAX_DELTA_CHAIN, VersionDelta};
+pub(crate) use self::restore_points::manage::RestorePoints;
 pub(crate) use self::restore_points::records::{AUTOMATIC, PointKind, RestorePoint};

@@ -24,6 +24,7 @@ mod handle;
 pub(crate) mod interface;
 mod journal;
 mod node;
+mod node_state;
 mod ops;
 mod options;
 mod read;

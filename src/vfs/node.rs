@@ -7,12 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::error::{Errno, Result, VfsError};
-use super::journal::dirty_ranges::DirtyRanges;
-use super::write::leaf_hashes::LeafHashes;
+use super::node_state::NodeState;
 use super::write::pending::Pending;
-use crate::content::LeafSpan;
-use crate::metadata::{Chain, InodeFlags, InodeRecord};
-use crate::store::Staging;
+use crate::metadata::InodeRecord;
 use crate::types::Ino;
 
 /// Number of shards in the node table.
@@ -43,8 +40,8 @@ impl Node {
     /// Publishes a snapshot of the record before a commit or sync. Neither changes what readers
     /// see, so readers use the snapshot instead of waiting for the state lock.
     pub fn mark_busy(&self, state: &NodeState) {
-        let mut record = state.record.clone();
-        if let Some(staging) = &state.staging
+        let mut record = state.record().clone();
+        if let Some(staging) = state.staging()
             && let Ok(data) = staging.data_bytes(record.holes)
         {
             record.holes = record.size.saturating_sub(data);
@@ -74,7 +71,7 @@ impl Node {
 
     /// Returns the inode record as readers see it.
     pub fn row(&self) -> InodeRecord {
-        self.read_or_snapshot().map_or_else(|snapshot| snapshot, |state| state.record.clone())
+        self.read_or_snapshot().map_or_else(|snapshot| snapshot, |state| state.record().clone())
     }
 }
 
@@ -126,60 +123,6 @@ impl Failures {
     }
 }
 
-/// The mutable state of an open or dirty inode.
-pub(crate) struct NodeState {
-    /// The record as readers see it, including the size and times of staged writes.
-    pub record: InodeRecord,
-    /// The size in the stored record. Quotas count the difference from `record.size` as staged.
-    pub stored_size: u64,
-    /// The flags, once a write has read them.
-    pub flags: Option<InodeFlags>,
-    /// Uncommitted data.
-    pub staging: Option<Staging>,
-    /// The patches of `staging` that this session has journaled, and the changes after them.
-    pub chain: Option<Chain>,
-    pub unjournaled: DirtyRanges,
-    /// This file's share of the dirty-memory total, in bytes.
-    pub charged: u64,
-    /// This file's share of the bytes that still need disk space.
-    pub owed: u64,
-    /// Set once the file is synced after opening. A second sync predicts frequent syncs.
-    pub synced: bool,
-    /// Leaf hashes computed by write-behind.
-    pub hashes: LeafHashes,
-    /// Size, mtime or ctime differ from the stored row.
-    pub dirty: bool,
-    /// Set if the engine has a record of the staged data.
-    pub recorded: bool,
-    /// The leaf list of the committed content, loaded when a read first needs it.
-    pub leaves: Option<Arc<Vec<LeafSpan>>>,
-    /// Number of reads that found no leaf list.
-    pub unlisted_reads: AtomicU32,
-}
-
-impl NodeState {
-    /// Returns whether this read should try to build the leaf list. Attempts back off exponentially
-    /// while DAG nodes of a large file are not available locally.
-    pub fn may_list(&self) -> bool {
-        self.staging.is_none()
-            && self.leaves.is_none()
-            && self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
-    }
-
-    /// Applies a changed stored record, preserving the size and times of staged writes.
-    pub fn apply_stored_record(&mut self, row: InodeRecord) {
-        self.stored_size = row.size;
-        self.flags = None;
-        if self.dirty {
-            let (size, mtime) = (self.record.size, self.record.mtime);
-            let ctime = row.ctime.max(self.record.ctime);
-            self.record = InodeRecord { size, mtime, ctime, ..row };
-        } else {
-            self.record = row;
-        }
-    }
-}
-
 /// The inodes that are open or dirty.
 pub(crate) struct NodeTable {
     shards: Vec<Mutex<HashMap<Ino, Arc<Node>>>>,
@@ -208,23 +151,7 @@ impl NodeTable {
         if let Some(node) = self.get(ino) {
             return Ok(node);
         }
-        let record = load()?;
-        let state = NodeState {
-            stored_size: record.size,
-            record,
-            flags: None,
-            staging: None,
-            chain: None,
-            unjournaled: DirtyRanges::default(),
-            charged: 0,
-            owed: 0,
-            hashes: LeafHashes::default(),
-            synced: false,
-            dirty: false,
-            recorded: false,
-            leaves: None,
-            unlisted_reads: AtomicU32::new(0),
-        };
+        let state = NodeState::new(load()?);
         let fresh = Arc::new(Node {
             ino,
             state: RwLock::new(state),
@@ -245,7 +172,7 @@ impl NodeTable {
         let idle = node.opens.load(Ordering::Acquire) == 0 && !node.queued.load(Ordering::Acquire);
         // Only the table and the caller hold a reference.
         if idle && Arc::strong_count(node) <= 2 {
-            let clean = node.state.try_read().is_some_and(|state| !state.dirty);
+            let clean = node.state.try_read().is_some_and(|state| !state.is_dirty());
             if clean && !node.failures.lock().is_unreported() {
                 shard.remove(&node.ino);
             }
@@ -261,7 +188,7 @@ impl NodeTable {
                     && !node.queued.load(Ordering::Acquire)
                     && Arc::strong_count(node) == 1;
                 !idle
-                    || node.state.try_read().is_none_or(|state| state.dirty)
+                    || node.state.try_read().is_none_or(|state| state.is_dirty())
                     || node.failures.lock().is_unreported()
             });
         }
@@ -286,7 +213,7 @@ impl NodeTable {
     pub fn dirty_count(&self) -> u64 {
         self.all()
             .iter()
-            .filter(|node| node.state.try_read().is_none_or(|state| state.dirty))
+            .filter(|node| node.state.try_read().is_none_or(|state| state.is_dirty()))
             .count() as u64
     }
 }

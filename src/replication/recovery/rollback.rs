@@ -10,7 +10,9 @@ use std::ops::ControlFlow;
 use super::pending::unplaced_contents;
 use super::survey::Survey;
 use crate::content::is_self_contained;
-use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
+use crate::metadata::{
+    Catalog, Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace,
+};
 use crate::replication::error::Result;
 use crate::replication::journal::patches::SavedPatches;
 use crate::store::StoreError;
@@ -69,7 +71,8 @@ pub(crate) fn rewind_to_chains(
                 continue;
             }
             let former = Some(chain.base.unwrap_or_else(cid::of_nothing));
-            if !restore_fallback(namespace, ino, &InodeRecord { former, ..inode.clone() })? {
+            if !restore_fallback(&namespace.catalog, ino, &InodeRecord { former, ..inode.clone() })?
+            {
                 continue;
             }
             is_whole &= chain.ends_at(inode.size, inode.mtime);
@@ -105,7 +108,7 @@ pub(crate) fn roll_back(
             // Only its imported CID is lost, not its entries.
             namespace.catalog.set_directory_blocks(dentry.ino, None)?;
         } else if is_lost && seen.insert(dentry.ino) {
-            let back = restore_fallback(namespace, dentry.ino, &inode)?;
+            let back = restore_fallback(&namespace.catalog, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;
         } else if incomplete.contains(&dentry.ino) && seen.insert(dentry.ino) {
@@ -173,18 +176,18 @@ pub(crate) fn remove_unsent(
 
 /// Restores a file's previous content. Returns whether that succeeded.
 pub(crate) fn restore_fallback(
-    namespace: &Namespace,
+    catalog: &Catalog,
     ino: Ino,
     inode: &InodeRecord,
 ) -> Result<bool, MetadataError> {
     let former = inode.former.filter(|root| *root != cid::of_nothing());
     let known = match (former, inode.former, inode.content) {
-        (Some(root), ..) => namespace
-            .content(&root)?
-            .filter(|known| known.is_elsewhere() || is_self_contained(&root)),
+        (Some(root), ..) => {
+            catalog.content(&root)?.filter(|known| known.is_elsewhere() || is_self_contained(&root))
+        }
         // The file was last acknowledged as empty.
         (None, Some(_), Some(lost)) => {
-            namespace.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })
+            catalog.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })
         }
         _ => None,
     };
@@ -199,7 +202,7 @@ pub(crate) fn restore_fallback(
         enqueue: true,
         mtime: inode.mtime,
     };
-    match namespace.commit_contents(&[commit]) {
+    match catalog.commit_contents(&[commit]) {
         Ok(done) => Ok(done == [true]),
         // The previous content is larger and exceeds the quota.
         Err(MetadataError::QuotaExceeded(_)) => Ok(false),

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::metadata::Namespace;
+use crate::metadata::QuotaMeter;
 use crate::runtime::{Held, Spool};
 use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
 use crate::types::Ino;
 use crate::types::macros::component;
 use crate::vfs::error::Result;
-use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
@@ -22,7 +23,7 @@ component! {
         /// Number of changes to staged data so far.
         changes: AtomicU64 = AtomicU64::default(),
         spool: Arc<Spool> = Spool::new(shared.store.root(), shared.options.held_bytes),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        quota_meter: Arc<QuotaMeter> = Arc::clone(&shared.namespace.quota_meter),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
@@ -39,7 +40,7 @@ impl DirtyBudget {
         let staged = |node: &Arc<Node>| {
             // Skip a locked file: the lock holder is committing it.
             let state = node.state.try_read()?;
-            let staging = state.staging.as_ref()?;
+            let staging = state.staging()?;
             let leaves: u64 = staging.dirty_runs().iter().map(|run| run.end - run.start).sum();
             Some(staging.len().min(leaves.saturating_mul(leaf)))
         };
@@ -57,20 +58,15 @@ impl DirtyBudget {
 
     /// Updates the dirty-memory and disk-space totals from the file's staging.
     pub fn account_dirty_bytes(&self, state: &mut NodeState) {
-        let held = state.staging.as_ref().map_or(0, Staging::memory_bytes);
-        self.memory_bytes.fetch_add(held.wrapping_sub(state.charged), Ordering::Relaxed);
-        state.charged = held;
-        let owed = state.staging.as_ref().map_or(0, Staging::owed_bytes);
-        self.owed_bytes.fetch_add(owed.wrapping_sub(state.owed), Ordering::Relaxed);
-        state.owed = owed;
+        state.account(&self.memory_bytes, &self.owed_bytes);
         self.changes.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the disk space that a write and its commit need.
     pub fn cost_of(&self, state: &NodeState, offset: u64, len: u64) -> u64 {
-        match &state.staging {
+        match state.staging() {
             Some(staging) => staging.cost_of(offset, len),
-            None => Staging::first_cost(state.record.size, &self.staging_options(), offset, len),
+            None => Staging::first_cost(state.record().size, &self.staging_options(), offset, len),
         }
     }
 
@@ -91,8 +87,8 @@ impl DirtyBudget {
     /// Charges quotas for a file that is, or is about to be, `len` bytes long.
     pub fn count_growth(&self, ino: Ino, state: &NodeState, len: u64, forced: bool) -> Result<()> {
         // The staging itself rejects a length above its maximum.
-        let growth = len.min(Staging::MAX_LEN).cast_signed() - state.stored_size.cast_signed();
-        Ok(self.namespace.stage_growth(ino, growth, forced)?)
+        let growth = state.growth_at(len.min(Staging::MAX_LEN));
+        Ok(self.quota_meter.stage_growth(ino, growth, forced)?)
     }
 
     /// Buffers the data of a write that has to wait, in memory or on disk.

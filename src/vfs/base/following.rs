@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::locks::FileLocks;
-use crate::metadata::{InodeRecord, MetadataError, Namespace};
+use crate::metadata::{Chains, InodeRecord, MetadataError, Tree};
 use crate::replication::{PatchedFile, PatchedFiles, ReplicationError, TreeReader};
 use crate::types::Ino;
 use crate::types::macros::component;
@@ -56,7 +56,8 @@ component! {
         /// `None` on a writer.
         following: Option<Following> =
             shared.replicator.registry().is_following().then(Following::default),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
@@ -85,7 +86,7 @@ impl FollowedTree {
     /// Returns the stored record of an inode. On a follower, it may have just been deleted.
     pub fn stored_record(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         let deleted = || Some(self.following.as_ref()?.deleted.read().get(&ino)?.record.clone());
-        match self.namespace.inode(ino) {
+        match self.tree.inode(ino) {
             Err(MetadataError::NotFound) => deleted()
                 .map(|last| InodeRecord { nlink: 0, ..last })
                 .ok_or(MetadataError::NotFound),
@@ -99,7 +100,7 @@ impl FollowedTree {
         let mut deleted = following.deleted.write();
         deleted.retain(|_, last| last.until > now);
         for (ino, last) in std::mem::take(&mut *following.changing.lock()) {
-            if deleted.len() < MAX_DELETED && self.namespace.tree.linked_inode(ino)?.is_none() {
+            if deleted.len() < MAX_DELETED && self.tree.linked_inode(ino)?.is_none() {
                 deleted.insert(ino, LastState { until: now + DELETED_TIME, ..last });
             }
         }
@@ -109,7 +110,7 @@ impl FollowedTree {
     /// Returns the number of a follower's files whose newest data has no CID yet.
     pub fn unsealed_files(&self) -> usize {
         let is_unsealed = |(ino, file): &(&Ino, &Arc<PatchedFile>)| {
-            !file.is_sealed && self.namespace.chains.get(**ino).is_some()
+            !file.is_sealed && self.chains.get(**ino).is_some()
         };
         let count = |of: &Following| of.files.read().iter().filter(is_unsealed).count();
         self.following.as_ref().map_or(0, count)
@@ -127,7 +128,7 @@ impl FollowedTree {
     fn reload_open_files(&self, files: &mut PatchedFiles) -> Result<(), MetadataError> {
         for node in self.nodes.all() {
             let known = node.row();
-            let record = match self.namespace.inode(node.ino) {
+            let record = match self.tree.inode(node.ino) {
                 Err(MetadataError::NotFound) => InodeRecord { nlink: 0, ..known.clone() },
                 record => record?,
             };
@@ -138,11 +139,7 @@ impl FollowedTree {
                 files.entry(node.ino).or_insert(patched);
             }
             if record != known {
-                let mut state = node.state.write();
-                if record.content != known.content {
-                    (state.leaves, state.unlisted_reads) = Default::default();
-                }
-                state.apply_stored_record(record);
+                node.state.write().apply_stored_record(record);
             }
         }
         Ok(())
@@ -163,7 +160,7 @@ impl TreeReader for FollowedTree {
         let Some(following) = &self.following else { return };
         let mut changing = following.changing.lock();
         if changing.len() < MAX_DELETED
-            && let Ok(Some(record)) = self.namespace.tree.linked_inode(ino)
+            && let Ok(Some(record)) = self.tree.linked_inode(ino)
         {
             changing.insert(
                 ino,

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::following::FollowedTree;
-use crate::metadata::{InodeFlags, InodeRecord, MetadataError, Namespace};
+use crate::metadata::{InodeFlags, InodeRecord, MetadataError, Tree};
 use crate::types::macros::component;
 use crate::types::{Ino, printable_path};
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::error::Result;
-use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::node_state::NodeState;
 use crate::vfs::shared::Shared;
 
 /// Number of lock stripes that the directories share.
@@ -30,7 +31,7 @@ component! {
         following: &Arc<FollowedTree>,
     ) {
         stripes: Vec<Mutex<()>> = (0..STRIPES).map(|_| Mutex::new(())).collect(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
@@ -42,7 +43,7 @@ component! {
 impl Inodes {
     /// Returns the inode's path for use in an event, or its number if a short search finds no path.
     pub fn event_subject(&self, ino: Ino) -> String {
-        match self.namespace.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
+        match self.tree.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
             Some(path) => printable_path(&path),
             None => format!("inode {ino}"),
         }
@@ -103,7 +104,7 @@ impl Inodes {
             self.inode_cache.invalidate(*ino);
             if let Some(node) = self.nodes.get(*ino) {
                 let mut state = node.state.write();
-                match self.namespace.inode(*ino) {
+                match self.tree.inode(*ino) {
                     Ok(row) => state.apply_stored_record(row),
                     Err(MetadataError::NotFound) => {}
                     Err(error) => return Err(error.into()),
@@ -132,7 +133,7 @@ impl Inodes {
     /// Invalidates the CIDs of all directories that contain a file whose content changed.
     pub fn content_changed(&self, ino: Ino) -> Result<()> {
         if self.directory_cids.note_change() {
-            for parent in self.namespace.parents(ino)? {
+            for parent in self.tree.parents(ino)? {
                 self.invalidate_directory_cids(parent)?;
             }
         }
@@ -151,15 +152,12 @@ impl Inodes {
         if !self.record(ino)?.has_xattrs {
             return Ok(InodeFlags::default());
         }
-        Ok(self.namespace.tree.flags(ino)?)
+        Ok(self.tree.flags(ino)?)
     }
 
     /// [`Self::flags`] for the write path, which reads the attribute only once.
     pub fn flags_of_locked(&self, node: &Node, state: &mut NodeState) -> Result<InodeFlags> {
-        if state.record.has_xattrs && state.flags.is_none() {
-            state.flags = Some(self.namespace.tree.flags(node.ino)?);
-        }
-        Ok(state.flags.unwrap_or_default())
+        Ok(state.flags_or(|| self.tree.flags(node.ino))?)
     }
 
     /// Drops the cached attributes of an inode whose row was changed directly.

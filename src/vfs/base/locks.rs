@@ -7,13 +7,14 @@ use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use rustix::io::Errno;
 use tokio::sync::watch;
 
-use crate::metadata::Namespace;
+use crate::metadata::Tree;
 use crate::replication::Replicator;
 use crate::types::macros::component;
 use crate::types::{Ino, Name};
 use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::Result;
-use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::node_state::NodeState;
 use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
 use crate::vfs::shared::Shared;
 
@@ -25,7 +26,7 @@ component! {
         /// Number of files that are being committed or synced.
         busy_nodes: AtomicUsize = AtomicUsize::default(),
         commits_ended: watch::Sender<u64> = watch::Sender::new(0),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         captures: Arc<Captures> = Arc::clone(&shared.captures),
@@ -86,7 +87,7 @@ impl FileLocks {
         if !self.has_busy_files() || !can_defer() {
             return Ok(());
         }
-        let found = self.namespace.lookup(parent, name);
+        let found = self.tree.lookup(parent, name);
         found.map_or(Ok(()), |dentry| self.refuse_busy(dentry.ino))
     }
 

@@ -16,7 +16,9 @@ use super::access::WriteAccess;
 use super::inodes::Inodes;
 use super::locks::FileLocks;
 use super::policy_walker::PolicyWalker;
-use crate::metadata::{EventKind, InodeRecord, MetadataError, Namespace, TreeView, merge_policies};
+use crate::metadata::{
+    EventKind, InodeRecord, MetadataError, PolicyRows, Tree, TreeView, merge_policies,
+};
 use crate::replication::{
     Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression, split_rule,
 };
@@ -88,7 +90,8 @@ component! {
     ) {
         policy: RwLock<Policy> = RwLock::new(shared.options.policy.clone()),
         policy_walker: PolicyWalker = PolicyWalker::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        policy_rows: Arc<PolicyRows> = Arc::clone(&shared.namespace.policies),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         locks: Arc<FileLocks> = Arc::clone(locks),
@@ -100,7 +103,7 @@ component! {
 impl Policies {
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
     pub fn start_walks(self: &Arc<Self>) -> Result<()> {
-        let due = !self.namespace.walks_due()?.is_empty();
+        let due = !self.policy_rows.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
         let started = self.policy_walker.start(due, move || Some(weak.upgrade()?.walk_due()));
         started.map_err(|e| VfsError::Replication(e.into()))
@@ -163,7 +166,7 @@ impl Policies {
     /// Like `rules_at`, but bypasses the caches. A walk can start before the caches see a new rule,
     /// and would then complete its request using the old one.
     fn rules_stored(&self, ino: Ino) -> Result<Vec<String>> {
-        match Self::rules_by(ino, |at| Ok(self.namespace.inode(at)?)) {
+        match Self::rules_by(ino, |at| Ok(self.tree.inode(at)?)) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(Vec::new()),
             rules => Ok(rules?.into_iter().map(|(_, rule)| rule).collect()),
         }
@@ -296,7 +299,7 @@ impl Policies {
     ) -> Result<Vec<u32>> {
         let parents = match record.nlink {
             links if links <= 1 || record.kind == FileKind::Directory => vec![record.parent],
-            _ => self.namespace.parents(ino)?,
+            _ => self.tree.parents(ino)?,
         };
         let mut numbers: Option<Vec<u32>> = None;
         for parent in parents {
@@ -335,7 +338,7 @@ impl Policies {
                 return Ok(());
             }
             for ino in inos {
-                self.namespace.request_walk(*ino)?;
+                self.policy_rows.request_walk(*ino)?;
             }
         }
         self.policy_changed();
@@ -369,7 +372,7 @@ impl Policies {
         let rules = self.rules((ino != Ino::ROOT).then_some(inode.parent), rule)?;
         // Registering a number turns on rule lookups for all inodes.
         self.replicator.policy_number(&expression("", &rules))?;
-        self.namespace.set_policy(ino, rule)?;
+        self.policy_rows.set_policy(ino, rule)?;
         self.inodes.reload(&[ino])?;
         self.policy_changed();
         Ok(())
@@ -385,8 +388,8 @@ impl Policies {
         self.policy_walker.stop();
         let _exclusive = self.policy_walker.lock_walks();
         self.replicator.plan_recovered()?;
-        for (ino, token) in self.namespace.walks_due()? {
-            self.namespace.walk_done(ino, token)?;
+        for (ino, token) in self.policy_rows.walks_due()? {
+            self.policy_rows.walk_done(ino, token)?;
         }
         Ok(())
     }
@@ -394,7 +397,7 @@ impl Policies {
     fn walk_due(&self) -> Result<()> {
         let _exclusive = self.policy_walker.lock_walks();
         loop {
-            let due = self.namespace.walks_due()?;
+            let due = self.policy_rows.walks_due()?;
             if due.is_empty() {
                 break;
             }
@@ -409,7 +412,7 @@ impl Policies {
         let candidates = self.replicator.policies().undefined();
         let mut used = BTreeSet::new();
         if !candidates.is_empty() {
-            self.namespace.each_policy(&mut |_, text| {
+            self.policy_rows.each_policy(&mut |_, text| {
                 let name = split_rule(text).0.filter(|name| candidates.contains(*name));
                 used.extend(name.map(str::to_owned));
                 if used.len() == candidates.len() {
@@ -430,13 +433,13 @@ impl Policies {
     /// replicas. A pin that is also used outside `top` keeps its existing policies; a walk from the
     /// root recomputes them all.
     pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
-        let due = self.namespace.walks_due()?;
+        let due = self.policy_rows.walks_due()?;
         let token = due.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
         let whole = top == Ino::ROOT;
         let seen = HashSet::new();
         let batch = HashMap::new();
         let mut walk = Walk { policies: self, whole, seen, batch, contents: 0 };
-        match self.namespace.inode(top) {
+        match self.tree.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
                 self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.rules_stored(top)?)))?;
                 self.walk_directory(&mut walk, top, progress)?;
@@ -447,7 +450,7 @@ impl Policies {
         }
         walk.write()?;
         if let Some(token) = token {
-            self.namespace.walk_done(top, token)?;
+            self.policy_rows.walk_done(top, token)?;
         }
         Ok(walk.contents)
     }
@@ -462,13 +465,13 @@ impl Policies {
         while let Some((directory, rules)) = stack.pop() {
             let mut after = 0;
             loop {
-                let page = match self.namespace.read_directory(directory, after, 1024) {
+                let page = match self.tree.read_directory(directory, after, 1024) {
                     Err(MetadataError::NotFound) => break,
                     other => other?,
                 };
                 after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
                 for (_, dentry) in &page.entries {
-                    let inode = match self.namespace.inode(dentry.ino) {
+                    let inode = match self.tree.inode(dentry.ino) {
                         Err(MetadataError::NotFound) => continue,
                         other => other?,
                     };
@@ -518,7 +521,7 @@ impl Policies {
     /// policy change.
     pub fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
-            let followed = self.namespace.request_walk(ino);
+            let followed = self.policy_rows.request_walk(ino);
             if let Err(error) = followed {
                 tracing::warn!(%error, %ino, "cannot request a walk; a file may keep its old policy");
             }

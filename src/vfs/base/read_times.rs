@@ -20,7 +20,7 @@
 
 use std::sync::Arc;
 
-use crate::metadata::{InodeRecord, Namespace};
+use crate::metadata::{Catalog, InodeEditor, InodeRecord};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::types::macros::component;
@@ -33,7 +33,8 @@ use crate::vfs::cache::pending_reads::{
     MAX_PENDING_READS, PendingReads, READ_BATCH_ROWS, READ_RESOLUTION_S, ReadThrottle,
 };
 use crate::vfs::error::VfsError;
-use crate::vfs::node::{NodeState, NodeTable};
+use crate::vfs::node::NodeTable;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
@@ -53,7 +54,8 @@ component! {
     pub(crate) struct ReadTimes(shared: &Shared) {
         pending_atimes: PendingAtimes = PendingAtimes::new(shared.options.access_times),
         pending_reads: PendingReads = PendingReads::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
@@ -108,16 +110,14 @@ impl ReadTimes {
                 return Ok(());
             }
             let rows: Vec<_> = page.iter().map(|(ino, a)| (*ino, a.stored, a.now)).collect();
-            self.namespace.set_access_times(&rows)?;
+            self.inode_editor.set_access_times(&rows)?;
             let mut done = Vec::with_capacity(page.len());
             for (ino, access) in page {
                 self.inode_cache.invalidate(ino);
                 if let Some(node) = self.nodes.get(ino) {
                     // The lock holder is committing the file, so leave this time pending.
                     let Some(mut state) = node.state.try_write() else { continue };
-                    if state.record.atime == access.stored {
-                        state.record.atime = access.now;
-                    }
+                    state.advance_atime(access.stored, access.now);
                 }
                 done.push((ino, access));
             }
@@ -131,7 +131,7 @@ impl ReadTimes {
 
     /// Records a read of the file's content.
     pub fn note_content_read(&self, throttle: &ReadThrottle, state: &NodeState) {
-        let Some(root) = state.record.content else { return };
+        let Some(root) = state.record().content else { return };
         let now_s = self.clock.now().seconds;
         if !throttle.should_report(now_s) {
             return;
@@ -162,7 +162,7 @@ impl ReadTimes {
             if page.is_empty() {
                 break;
             }
-            self.namespace.set_contents_read(&page, READ_RESOLUTION_S)?;
+            self.catalog.set_contents_read(&page, READ_RESOLUTION_S)?;
             self.pending_reads.remove_written(&page);
         }
         Ok(())

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::metadata::{InodeRecord, Namespace, RestorePoint};
+use crate::metadata::{InodeRecord, RestorePoint, RestorePoints};
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// A file that was modified more recently than this may be a temporary one.
@@ -197,12 +197,12 @@ impl Bursts {
     }
 
     /// Notes that a file with this `record` is about to be overwritten or deleted.
-    pub fn note_loss(&self, tree: &Namespace, ino: Ino, record: &InodeRecord) {
+    pub fn note_loss(&self, points: &RestorePoints, ino: Ino, record: &InodeRecord) {
         if !self.is_enabled() || record.kind != FileKind::File || record.nlink > 1 {
             return;
         }
         let now = Instant::now();
-        let points = tree.points.list();
+        let points = points.list();
         let mut state = self.state.lock();
         let Some(newest) = points.newest().filter(|_| state.restores == 0) else { return };
         let State { runs, mass_changes, .. } = &mut *state;

@@ -13,7 +13,7 @@ use crate::content::Link;
 use crate::metadata::{ContentCommit, InodeRecord};
 use crate::store::FrozenStaging;
 use crate::types::Ino;
-use crate::vfs::node::NodeState;
+use crate::vfs::node_state::NodeState;
 
 /// The data of a file that was uncommitted at a cut.
 pub(super) enum CapturedFile {
@@ -31,11 +31,12 @@ pub(super) struct FrozenData {
 }
 
 fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
-    let staging = state.staging.as_mut().filter(|_| state.dirty)?.freeze();
-    let hashes = state.hashes.of(staging.id()).iter();
+    let is_dirty = state.is_dirty();
+    let staging = state.staging_mut().filter(|_| is_dirty)?.freeze();
+    let hashes = state.hashes_mut().of(staging.id()).iter();
     let current = hashes.filter(|(leaf, hash)| staging.generation(**leaf) == hash.generation);
     let known = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
-    let record = state.record.clone();
+    let record = state.record().clone();
     Some(CapturedFile::Frozen(Box::new(FrozenData { record, staging, known })))
 }
 

@@ -12,7 +12,9 @@ use super::seal::{Cuts, SealedFile};
 use super::state::{BegunPoint, ChainTips, PointState};
 use super::{record_below, roots_of};
 use crate::content::Link;
-use crate::metadata::{ContentCommit, InodeRecord, Namespace, PointKind, RestorePoint};
+use crate::metadata::{
+    ContentCommit, Database, InodeRecord, PointKind, RestorePoint, RestorePoints, Tree, Views,
+};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::LocalStore;
@@ -54,7 +56,10 @@ component! {
     ) {
         /// Locked while a restore point is created.
         point: Mutex<PointState> = Mutex::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        points: Arc<RestorePoints> = Arc::clone(&shared.namespace.points),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        views: Arc<Views> = Arc::clone(&shared.namespace.views),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
@@ -93,7 +98,7 @@ impl PointMaker {
         let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
         let is_written = state.writes != self.bursts.writes();
-        Ok(self.namespace.points.unchanged_state()?.filter(|_| !is_written))
+        Ok(self.points.unchanged_state()?.filter(|_| !is_written))
     }
 
     /// Completes the point that a request has begun, if any.
@@ -124,10 +129,10 @@ impl PointMaker {
             return;
         }
         // The request itself reports a name that cannot be read.
-        let Ok(entry) = self.namespace.lookup(parent, name) else { return };
+        let Ok(entry) = self.tree.lookup(parent, name) else { return };
         let Ok(record) = self.inodes.record(entry.ino) else { return };
         self.before_removal(&record);
-        self.bursts.note_loss(&self.namespace, entry.ino, &record);
+        self.bursts.note_loss(&self.points, entry.ino, &record);
     }
 
     /// Returns whether so little is uncommitted that a request may wait while it is sealed.
@@ -155,8 +160,7 @@ impl PointMaker {
             self.finish_begun(&mut state)?;
         }
         if state.begun.is_none()
-            && (state.writes != bursts.writes()
-                || self.namespace.points.unchanged_state()?.is_none())
+            && (state.writes != bursts.writes() || self.points.unchanged_state()?.is_none())
             && bursts.take_permit(sign)
         {
             state.begun = Some(self.begin_point(PointKind::BeforeBurst)?);
@@ -170,8 +174,8 @@ impl PointMaker {
         let hold = self.store.hold();
         let writes = self.bursts.writes();
         let capture = Capture::new(&self.captures);
-        let at_cut = || capture.begin(self.namespace.numbers_from());
-        let point = self.namespace.points.begin(kind, self.clock.now(), at_cut)?;
+        let at_cut = || capture.begin(self.db.numbers_from());
+        let point = self.points.begin(kind, self.clock.now(), at_cut)?;
         Ok(BegunPoint { point, capture, writes, hold })
     }
 
@@ -188,18 +192,18 @@ impl PointMaker {
     ) -> Result<RestorePoint> {
         let finished = self.seal_point(&point, capture, &mut state.deltas).and_then(|sealed| {
             self.cuts.sync_sealed(&sealed)?;
-            let point = self.namespace.points.finish(point, &sealed)?;
+            let point = self.points.finish(point, &sealed)?;
             self.replicator.submit(&roots_of(&sealed));
             Ok(point)
         });
         drop(hold);
         let Ok(point) = finished else {
-            self.namespace.points.abandon()?;
+            self.points.abandon()?;
             return finished;
         };
         state.writes = writes;
         self.invalidate_listings();
-        self.namespace.engine().persist()?;
+        self.db.engine().persist()?;
         Ok(point)
     }
 
@@ -210,7 +214,7 @@ impl PointMaker {
         tips: &mut ChainTips,
     ) -> Result<Vec<ContentCommit>> {
         let files = self.cuts.end_capture(capture);
-        let view = self.namespace.views.at(point.number)?;
+        let view = self.views.at(point.number)?;
         let mut sealed = Vec::new();
         let earlier = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
         let mut deltas = DeltaWriter::new(&self.deltas, earlier);
@@ -267,7 +271,7 @@ impl PointMaker {
             return Ok(());
         }
         self.finish()?;
-        Ok(self.namespace.points.save_mounted_time()?)
+        Ok(self.points.save_mounted_time()?)
     }
 
     /// Invalidates the cached attributes and listings of the directories of restore points.

@@ -7,7 +7,7 @@ use super::capture::{Capture, CapturedFile, Captures, FrozenData};
 use super::delta::Deltas;
 use super::{Cut, record_below, roots_of};
 use crate::content::{Changed, Link};
-use crate::metadata::{ContentCommit, InodeRecord, Namespace, TreeView};
+use crate::metadata::{Catalog, ContentCommit, Database, InodeRecord, TreeView, Views};
 use crate::runtime::Clock;
 use crate::store::{LocalStore, StagedLeaves};
 use crate::types::macros::component;
@@ -45,7 +45,9 @@ pub(super) struct SealedFile {
 component! {
     /// Takes cuts of the tree. Several may be in progress.
     pub(crate) struct Cuts(shared: &Shared, base: &Base, write: &WritePath, deltas: &Arc<Deltas>) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        views: Arc<Views> = Arc::clone(&shared.namespace.views),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
@@ -121,9 +123,9 @@ impl Cuts {
         if self.options.profile.raw_leaves
             && let Some(node) = self.nodes.get(ino)
             && let Some(mut state) = node.state.try_write()
-            && state.staging.as_ref().is_some_and(|live| live.id() == id)
+            && state.staging().is_some_and(|live| live.id() == id)
         {
-            let known = state.hashes.of(id);
+            let known = state.hashes_mut().of(id);
             for (index, hash) in hashes {
                 let newest = known.entry(index).or_insert(hash);
                 *newest = if newest.generation < hash.generation { hash } else { *newest };
@@ -167,8 +169,8 @@ impl Cuts {
         let hold = self.store.hold();
         let capture = Capture::new(&self.captures);
         let mut time = self.clock.now();
-        let view = self.namespace.views.at_cut(|| {
-            capture.begin(self.namespace.numbers_from());
+        let view = self.views.at_cut(|| {
+            capture.begin(self.db.numbers_from());
             time = self.clock.now();
         })?;
         let mut sealed = Vec::new();
@@ -190,7 +192,7 @@ impl Cuts {
     /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
     pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>> {
         self.sync_sealed(&cut.sealed)?;
-        self.namespace.catalog.note_contents(&cut.sealed)?;
+        self.catalog.note_contents(&cut.sealed)?;
         Ok(roots_of(&cut.sealed))
     }
 }

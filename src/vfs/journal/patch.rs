@@ -6,8 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::dirty_ranges::DirtyRanges;
-use crate::metadata::{Chain, Namespace};
+use crate::metadata::{Chain, Chains};
 use crate::replication::{Edit, Journal, Quorum, Replicator};
 use crate::runtime::failpoint;
 use crate::store::Staging;
@@ -17,7 +16,8 @@ use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::error::Result;
 use crate::vfs::handle::Handle;
-use crate::vfs::node::{Node, NodeState};
+use crate::vfs::node::Node;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
@@ -43,7 +43,7 @@ pub(crate) enum Patched {
 component! {
     /// Extends the journal chains of files.
     pub(crate) struct Patcher(shared: &Shared, base: &Base, flusher: &Arc<Flusher>) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         journal: Arc<Journal> = Arc::clone(&shared.journal),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
@@ -71,25 +71,27 @@ impl Patcher {
             return Ok(Patched::Busy);
         }
         let state = &mut *node.state.write();
-        let staging = state.staging.as_mut().filter(|staging| !staging.is_empty());
+        let staging = state.staging().filter(|staging| !staging.is_empty());
         // A file with several names has several policies.
-        let Some(staging) = staging.filter(|_| state.dirty && state.record.nlink == 1) else {
-            return Ok(Patched::Unsuitable);
-        };
-        let edit = state.unjournaled.edit(staging.len(), staging.base_size());
-        let Some(edit) = edit.filter(|edit| self.is_suitable(edit, quorum, state.chain.is_some()))
+        let Some(staging) = staging.filter(|_| state.is_dirty() && state.record().nlink == 1)
         else {
             return Ok(Patched::Unsuitable);
         };
-        if let Some(base) = &state.record.content
+        let edit = state.unjournaled().edit(staging.len(), staging.base_size());
+        let Some(edit) =
+            edit.filter(|edit| self.is_suitable(edit, quorum, state.chain().is_some()))
+        else {
+            return Ok(Patched::Unsuitable);
+        };
+        if let Some(base) = &state.record().content
             && self.journal.progress(base, &quorum.policy)?.is_none_or(|at| at.have < at.want)
         {
             return Ok(Patched::NeedsBase);
         }
-        if let Some(chain) = state.chain.as_ref().filter(|_| node.pending.is_journaled()) {
+        if let Some(chain) = state.chain().filter(|_| node.pending.is_journaled()) {
             return Ok(Patched::Added(chain.clone()));
         }
-        let base = self.reader.base_of(&state.record, staging.original_size());
+        let base = self.reader.base_of(state.record(), staging.original_size());
         let mut data = vec![0; edit.bytes() as usize];
         let mut rest = data.as_mut_slice();
         for range in &edit.ranges {
@@ -97,16 +99,20 @@ impl Patcher {
             (part, rest) = rest.split_at_mut((range.end - range.start) as usize);
             staging.read_at(range.start, part, &base)?;
         }
-        staging.allow_large_row();
-        if !state.staging.as_ref().is_some_and(Staging::fits_record) {
+        state.staging_mut().into_iter().for_each(Staging::allow_large_row);
+        if !state.staging().is_some_and(Staging::fits_record) {
             sync(state)?;
         }
         self.flusher.record_staged(node, state)?;
         self.budget.account_dirty_bytes(state);
         failpoint::reach("journal.patch.staged");
-        let chain =
-            self.journal.add_patch((node.ino, &state.record), state.chain.clone(), edit, &data)?;
-        (state.chain, state.unjournaled) = (Some(chain.clone()), DirtyRanges::default());
+        let chain = self.journal.add_patch(
+            (node.ino, state.record()),
+            state.chain().cloned(),
+            edit,
+            &data,
+        )?;
+        state.set_chain(Some(chain.clone()));
         node.pending.update(|changes| changes.journaled = true);
         Ok(Patched::Added(chain))
     }
@@ -140,13 +146,13 @@ impl Patcher {
             return Ok(false);
         }
         let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
-        let Some(staging) = &state.staging else { return Ok(false) };
-        let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?.data.len() as u64;
+        let Some(staging) = state.staging() else { return Ok(false) };
+        let leaves =
+            staging.leaves_to_commit(!state.record().profile.is_empty())?.data.len() as u64;
         drop(state);
         let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
         // After a commit, the file's next `fsync` waits until the new content has been uploaded.
-        let would_block =
-            self.namespace.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
+        let would_block = self.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
         if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
             return Ok(false);
         }

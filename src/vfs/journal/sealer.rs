@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::metadata::{Chain, Namespace};
+use crate::metadata::{Chain, Chains, RecordSource, Tree};
 use crate::replication::{Checkpointer, Journal, Replicator};
 use crate::runtime::{Shutdown, Worker, failpoint};
 use crate::types::Ino;
@@ -39,7 +39,9 @@ component! {
     pub(crate) struct Sealer(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
         /// A wait for the sealing of closed files has timed out.
         sealing_is_slow: AtomicBool = AtomicBool::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
+        record_source: Arc<RecordSource> = Arc::clone(&shared.namespace.journal),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         journal: Arc<Journal> = Arc::clone(&shared.journal),
@@ -75,7 +77,7 @@ impl Sealer {
     }
 
     fn seal_tick(&self, checkpointed: &mut Instant) -> Result<()> {
-        let chains = self.namespace.chains.all();
+        let chains = self.chains.all();
         let is_large = self.journal.is_large() && checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
         let seal_all = self.journal.take_interrupted() || is_large;
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
@@ -101,7 +103,7 @@ impl Sealer {
         // Also drops the change times that have been replicated.
         self.journal.lag();
         if let Some((age, delay)) =
-            self.namespace.journal.uncaptured_age().zip(self.journal.batching_delay())
+            self.record_source.uncaptured_age().zip(self.journal.batching_delay())
         {
             self.replicator.registry().activity().note();
             // Uploads take the whole delay once more, after the commit.
@@ -144,14 +146,14 @@ impl Sealer {
             }
         }
         if !released.is_empty() {
-            self.namespace.chains.release(&released)?;
+            self.chains.release(&released)?;
             failpoint::reach("journal.chain.released");
         }
         Ok(())
     }
 
     fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool> {
-        let Some(inode) = self.namespace.tree.linked_inode(ino)? else { return Ok(true) };
+        let Some(inode) = self.tree.linked_inode(ino)? else { return Ok(true) };
         let Some(root) = inode.content.filter(|_| chain.is_sealed(&inode)) else {
             return Ok(chain.is_sealed(&inode));
         };
@@ -165,13 +167,13 @@ impl Sealer {
     /// level. After one timeout it does not wait again until the backends have caught up.
     pub fn seal_closed_files(&self) {
         let registry = self.replicator.registry();
-        if self.namespace.chains.count() == 0
+        if self.chains.count() == 0
             || registry.write_refusal().is_some()
             || self.sealing_is_slow.load(Ordering::Relaxed)
         {
             return;
         }
-        let chains = self.namespace.chains.all();
+        let chains = self.chains.all();
         let nodes = chains.keys().filter_map(|ino| self.nodes.get(*ino));
         let closed =
             nodes.filter(|node| node.pending.get().is_some_and(|one| one.closed.is_some()));
@@ -179,8 +181,7 @@ impl Sealer {
         let settle = async {
             futures_util::future::try_join_all(commits).await?;
             for (ino, chain) in &chains {
-                let inode =
-                    self.namespace.tree.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
+                let inode = self.tree.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
                 if let Some((root, inode)) = inode.and_then(|inode| Some((inode.content?, inode))) {
                     self.replicator
                         .level_of_write(&root, &self.policies.policy_of_locked(&inode)?)

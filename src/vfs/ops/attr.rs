@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use super::write::FileWriter;
 use crate::metadata::{
-    InodeFlags, InodeRecord, MetadataError, Namespace, QuotaLimits, QuotaUsage, SetAttributes,
-    TreeNode,
+    Chains, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
+    QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -95,7 +95,13 @@ component! {
         write: &WritePath,
         writer: &Arc<FileWriter>,
     ) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
+        quota: Arc<QuotaManager> = Arc::clone(&shared.namespace.quota),
+        quota_meter: Arc<QuotaMeter> = Arc::clone(&shared.namespace.quota_meter),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        xattr_editor: Arc<XattrEditor> = Arc::clone(&shared.namespace.xattrs),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
@@ -130,8 +136,8 @@ impl Attributes {
         if let Some(node) = self.nodes.get(ino) {
             let mut record = match node.read_or_snapshot() {
                 Ok(state) => {
-                    let mut record = state.record.clone();
-                    if let Some(staging) = &state.staging {
+                    let mut record = state.record().clone();
+                    if let Some(staging) = state.staging() {
                         // Until the commit counts the zero leaves, report the allocation on the
                         // local disk.
                         let data = staging.data_bytes(record.holes)?;
@@ -198,7 +204,7 @@ impl Attributes {
         if atime.is_some() {
             self.read_times.forget_atime(ino);
         }
-        let row = self.namespace.update_inode(ino, &mut |inode| {
+        let row = self.inode_editor.update_inode(ino, &mut |inode| {
             if let Some(mode) = set.mode {
                 inode.mode = mode & 0o7777;
             }
@@ -218,10 +224,10 @@ impl Attributes {
         if let (Some(node), Some(mut state)) = (&node, state.take()) {
             state.apply_stored_record(row);
             if let Some(mtime) = mtime {
-                state.record.mtime = mtime;
+                state.set_mtime(mtime);
                 if node.pending.is_journaled() {
-                    self.namespace.chains.set_mtime(ino, mtime)?;
-                } else if state.dirty {
+                    self.chains.set_mtime(ino, mtime)?;
+                } else if state.is_dirty() {
                     // The staged record has an mtime of its own.
                     node.pending.changed();
                 }
@@ -238,7 +244,7 @@ impl Attributes {
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node
                 .read_or_snapshot()
-                .map_or_else(|snapshot| file(&snapshot), |state| file(&state.record)));
+                .map_or_else(|snapshot| file(&snapshot), |state| file(state.record())));
         }
         Ok(file(&self.inodes.record(ino)?))
     }
@@ -257,7 +263,7 @@ impl Attributes {
     /// that is smaller. Never contacts a backend.
     pub fn stat_fs(&self, ino: Ino) -> Result<StatFs> {
         let usage = self.store.usage()?;
-        let stats = self.namespace.stats();
+        let stats = self.db.stats();
         // Dirty data in memory will need disk space too.
         let owed = self.budget.owed_bytes();
         let available = usage.available_bytes.saturating_sub(owed);
@@ -274,7 +280,7 @@ impl Attributes {
             inodes: stats.files + stats.directories,
             free_inodes: u64::from(u32::MAX),
         };
-        let quotas = match self.namespace.quotas_at(ino) {
+        let quotas = match self.quota_meter.quotas_at(ino) {
             Err(MetadataError::NotFound) => Vec::new(),
             other => other?,
         };
@@ -303,9 +309,9 @@ impl Attributes {
         self.locks.refuse_busy(ino)?;
         let name = InodeFlags::ATTRIBUTE.as_bytes();
         if flags.is_empty() {
-            self.namespace.remove_xattr(ino, name, self.clock.now())?;
+            self.xattr_editor.remove_xattr(ino, name, self.clock.now())?;
         } else {
-            self.namespace.set_xattr(
+            self.xattr_editor.set_xattr(
                 ino,
                 name,
                 &flags.letters(),
@@ -320,32 +326,32 @@ impl Attributes {
     /// enforced.
     pub fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage> {
         self.access.refuse_read_only(&[ino])?;
-        self.namespace.set_quota(ino, limits, self.clock.now(), &mut || {
+        self.quota.set_quota(ino, limits, self.clock.now(), &mut || {
             for node in self.nodes.all() {
                 let state = node.state.write();
-                let growth = state.record.size.cast_signed() - state.stored_size.cast_signed();
-                if state.dirty && growth != 0 {
-                    self.namespace.stage_growth(node.ino, growth, true)?;
+                let growth = state.growth_at(state.record().size);
+                if state.is_dirty() && growth != 0 {
+                    self.quota_meter.stage_growth(node.ino, growth, true)?;
                 }
             }
             Ok(())
         })?;
         self.inodes.reload(&[ino])?;
-        let quotas = self.namespace.quotas_at(ino)?;
+        let quotas = self.quota_meter.quotas_at(ino)?;
         let own = quotas.into_iter().find(|quota| quota.ino == ino);
         own.ok_or_else(|| MetadataError::NotFound.into())
     }
 
     pub fn remove_quota(&self, ino: Ino) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
-        self.namespace.remove_quota(ino, self.clock.now())?;
+        self.quota.remove_quota(ino, self.clock.now())?;
         self.inodes.reload(&[ino])
     }
 
     /// Sets the times of a directory that an import has filled, and invalidates the kernel's
     /// listing of it.
     pub fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<()> {
-        self.namespace.set_attributes(ino, times)?;
+        self.inode_editor.set_attributes(ino, times)?;
         self.kernel.invalidate_listing(ino);
         self.inodes.reload(&[ino])
     }
@@ -358,15 +364,14 @@ impl Attributes {
         if self.inodes.record(ino)?.policy != old.inode.policy {
             self.policies.set_policy_at(ino, &old.inode.policy)?;
         }
-        let namespace = &self.namespace;
         let now = self.clock.now();
-        for name in namespace.list_xattrs(ino)? {
+        for name in self.tree.list_xattrs(ino)? {
             if old.xattrs.iter().all(|(kept, _)| *kept != name) {
-                namespace.remove_xattr(ino, &name, now)?;
+                self.xattr_editor.remove_xattr(ino, &name, now)?;
             }
         }
         for (name, value) in &old.without_flags().xattrs {
-            namespace.set_xattr(ino, name, value, (false, false), now)?;
+            self.xattr_editor.set_xattr(ino, name, value, (false, false), now)?;
         }
         let attributes = SetAttributes {
             mode: Some(old.inode.mode),
@@ -376,7 +381,7 @@ impl Attributes {
             ctime: Some(now),
             ..SetAttributes::default()
         };
-        namespace.set_attributes(ino, &attributes)?;
+        self.inode_editor.set_attributes(ino, &attributes)?;
         self.inodes.invalidate_attributes(ino)
     }
 }

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use super::attr::Attributes;
 use super::orphans::Orphans;
 use crate::metadata::{
-    Created, DentryRecord, InodeRecord, MetadataError, Namespace, NewNode, RenameMode,
+    Created, Database, DentryRecord, Entries, InodeRecord, MetadataError, NewNode, RenameMode,
+    Renamer, Tree,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -66,7 +67,10 @@ component! {
         attributes: &Arc<Attributes>,
         orphans: &Arc<Orphans>,
     ) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        entries: Arc<Entries> = Arc::clone(&shared.namespace.entries),
+        renamer: Arc<Renamer> = Arc::clone(&shared.namespace.renamer),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
@@ -87,16 +91,16 @@ component! {
 
 impl Directories {
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord)> {
-        let dentry = self.namespace.lookup(parent, name)?;
+        let dentry = self.tree.lookup(parent, name)?;
         Ok((dentry.ino, self.attributes.get(dentry.ino)?))
     }
 
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
         let _stripe = self.inodes.stripe(parent);
-        let ino = self.namespace.db.next_ino()?;
+        let ino = self.db.next_ino()?;
         let [seen, child_seen] = [parent, ino].map(|ino| self.inode_cache.version(ino));
-        let created = self.namespace.entries.create_as(ino, parent, name, node)?;
+        let created = self.entries.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             self.bursts.note_new_file();
             // Cache the record, because an open usually follows.
@@ -162,7 +166,7 @@ impl Directories {
         self.locks.refuse_busy(ino)?;
         let _stripe = self.inodes.stripe(parent);
         let other = self.inodes.record(ino)?.parent;
-        self.namespace.link(ino, parent, name, self.clock.now())?;
+        self.entries.link(ino, parent, name, self.clock.now())?;
         self.inodes.reload(&[ino, parent])?;
         // A file from `O_TMPFILE` that was closed without a name has not been committed.
         if let Some(node) = self.nodes.get(ino)
@@ -189,7 +193,7 @@ impl Directories {
             held = Some(self.inode_cache.lock(ino));
             self.nodes.get(ino).is_none() && !self.orphans.has_references()
         };
-        let unlinked = self.namespace.unlink_unused(parent, name, self.clock.now(), unused);
+        let unlinked = self.entries.unlink_unused(parent, name, self.clock.now(), unused);
         if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
             guard.invalidate(removed.ino);
         }
@@ -207,7 +211,7 @@ impl Directories {
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
         let _stripe = self.inodes.stripe(parent);
-        let removed = self.namespace.rmdir(parent, name, self.clock.now())?;
+        let removed = self.entries.rmdir(parent, name, self.clock.now())?;
         self.inodes.reload(&[parent])?;
         self.inodes.invalidate_directory_cids(parent)?;
         self.directory_cids.remove(removed.ino);
@@ -224,10 +228,10 @@ impl Directories {
         }
         let _stripes = self.inodes.two_stripes(from.0, to.0);
         let walk = self.policies.have_different_rules(from.0, to.0)?;
-        let removed = self.namespace.rename_and_walk(from, to, mode, self.clock.now(), walk)?;
+        let removed = self.renamer.rename_and_walk(from, to, mode, self.clock.now(), walk)?;
         let mut changed = vec![from.0, to.0];
         for (parent, name) in [from, to] {
-            match self.namespace.lookup(parent, name) {
+            match self.tree.lookup(parent, name) {
                 Err(MetadataError::NotFound) => {}
                 dentry => changed.push(dentry?.ino),
             }
@@ -246,7 +250,7 @@ impl Directories {
     /// Otherwise the rename could become durable first, and a crash would leave an empty file.
     /// If the commit fails, so does the rename, and the target keeps its content.
     fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Result<()> {
-        let ino = |(parent, name)| match self.namespace.lookup(parent, name) {
+        let ino = |(parent, name)| match self.tree.lookup(parent, name) {
             Err(MetadataError::NotFound) => Ok(None),
             entry => entry.map(|entry| Some(entry.ino)),
         };
@@ -300,7 +304,7 @@ impl Directories {
                 cookie: DOT_DOT,
             });
         }
-        let page = self.namespace.read_directory(ino, cookie.max(DOT_DOT), limit)?;
+        let page = self.tree.read_directory(ino, cookie.max(DOT_DOT), limit)?;
         entries.extend(page.entries.into_iter().map(
             |(name, DentryRecord { ino, kind, cookie })| DirEntry {
                 name: name.into_bytes(),
@@ -315,7 +319,7 @@ impl Directories {
     pub fn resolve(&self, path: &[Name]) -> Result<Ino> {
         let mut at = Ino::ROOT;
         for name in path {
-            at = self.namespace.lookup(at, name)?.ino;
+            at = self.tree.lookup(at, name)?.ino;
         }
         Ok(at)
     }
@@ -323,7 +327,7 @@ impl Directories {
     /// Removes a file or an empty directory without the kernel's knowledge. The kernel would keep
     /// its references until it needs the memory, so they do not keep the inode alive.
     pub fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
-        let entry = self.namespace.lookup(parent, name)?;
+        let entry = self.tree.lookup(parent, name)?;
         match entry.kind {
             FileKind::Directory => self.remove_directory(parent, name)?,
             _ => self.unlink(parent, name)?,

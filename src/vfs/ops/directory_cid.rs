@@ -13,7 +13,7 @@ use crate::content::{
     DirectoryEntry, Link, build_directory, escape_name, inline_block, leaf, symlink, unescape_name,
 };
 use crate::metadata::{
-    DentryRecord, EntriesDigest, InodeRecord, MetadataError, Namespace, Origin, TreeView,
+    DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin, Tree, TreeView, Views,
 };
 use crate::runtime::{Step, Worker};
 use crate::store::LocalStore;
@@ -74,7 +74,8 @@ component! {
         write: &WritePath,
         cuts: &Arc<Cuts>,
     ) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        views: Arc<Views> = Arc::clone(&shared.namespace.views),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
@@ -118,7 +119,7 @@ impl CidCalculator {
             {
                 return Ok(Step::wait(cids.committer.begin_commit(&node)));
             }
-            let view = cids.namespace.views.now()?;
+            let view = cids.views.now()?;
             let record = view.find_inode(ino)?.map_or_else(|| cids.inodes.record(ino), Ok)?;
             let link = cids.leaf_link(&view, ino, &record)?;
             link.map(Step::Done).ok_or_else(|| Errno::INVAL.into())
@@ -172,7 +173,7 @@ impl CidCalculator {
 
     /// Returns the CID to show for an inode's current `link`.
     pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
-        Ok(shown_cid(self.namespace.tree.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
+        Ok(shown_cid(self.tree.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
     }
 
     /// Returns the link to the content of a file or symlink, or `None` for a special file.

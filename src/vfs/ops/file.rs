@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::orphans::Orphans;
 use super::write::FileWriter;
 use crate::content::Link;
-use crate::metadata::{InodeRecord, MetadataError, Namespace, NewNode};
+use crate::metadata::{Database, Entries, InodeRecord, MetadataError, NewNode, Tree};
 use crate::runtime::{Clock, Step, Worker};
 use crate::store::RetainedBlocks;
 use crate::types::Ino;
@@ -26,7 +26,8 @@ use crate::vfs::cut::delta::Deltas;
 use crate::vfs::cut::restore_point::PointMaker;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable, OpenOptions};
-use crate::vfs::node::{NodeState, NodeTable};
+use crate::vfs::node::NodeTable;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::read::content::{ContentReader, PrefetchSource};
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::read::fetched_blocks::FetchedBlocks;
@@ -52,7 +53,9 @@ component! {
         writer: &Arc<FileWriter>,
         orphans: &Arc<Orphans>,
     ) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        entries: Arc<Entries> = Arc::clone(&shared.namespace.entries),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         handles: Arc<HandleTable> = Arc::clone(&shared.handles),
@@ -101,9 +104,9 @@ impl OpenFiles {
             let record = node.row();
             self.restore_points.before_overwrite(&record);
         }
-        if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
+        if options.write && self.db.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
-            self.namespace.entries.charge_orphan(ino, true)?;
+            self.entries.charge_orphan(ino, true)?;
         }
         node.opens.fetch_add(1, Ordering::AcqRel);
         let mut handle = Handle::new(node, options);
@@ -145,18 +148,14 @@ impl OpenFiles {
         }
         let state = self.locks.read_node(&handle.node)?;
         if !handle.options.no_access_time {
-            self.read_times.note_access(handle.node.ino, &state.record);
+            self.read_times.note_access(handle.node.ino, state.record());
         }
         self.read_times.note_content_read(&handle.read_throttle, &state);
         if state.may_list() {
-            let record = state.record.clone();
+            let record = state.record().clone();
             drop(state);
             let leaves = self.reader.leaves_of(&record)?;
-            let mut writable = handle.node.state.write();
-            if writable.record.content == record.content {
-                writable.leaves = leaves;
-            }
-            drop(writable);
+            handle.node.state.write().set_leaves(record.content, leaves);
             return self.read_through(&handle, &handle.node.state.read(), offset, buf);
         }
         self.read_through(&handle, &state, offset, buf)
@@ -170,11 +169,11 @@ impl OpenFiles {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<usize> {
-        let at = offset..offset.saturating_add(buf.len() as u64).min(state.record.size);
+        let at = offset..offset.saturating_add(buf.len() as u64).min(state.record().size);
         let result = self.reader.read_state(state, offset, buf);
-        if let (None, Some(root)) = (&state.staging, state.record.content) {
-            let leaves = state.leaves.as_ref().map(|leaves| leaves.as_slice());
-            let source = PrefetchSource { root, size: state.record.size, leaves };
+        if let (None, Some(root)) = (state.staging(), state.record().content) {
+            let leaves = state.leaves();
+            let source = PrefetchSource { root, size: state.record().size, leaves };
             let missed = result.is_err() && DemandFetch::has_missing_blocks();
             self.reader.read_ahead(&handle.readahead, &source, &at, missed);
         }
@@ -188,13 +187,13 @@ impl OpenFiles {
             return found.ok_or_else(|| Errno::NXIO.into());
         }
         let state = self.locks.read_node(&handle.node)?;
-        let size = state.record.size;
-        let found = match &state.staging {
+        let size = state.record().size;
+        let found = match state.staging() {
             Some(staging) => {
-                let base = self.reader.base_of(&state.record, staging.original_size());
+                let base = self.reader.base_of(state.record(), staging.original_size());
                 staging.seek(offset, hole, &base)?
             }
-            None => match &state.record.content {
+            None => match &state.record().content {
                 _ if offset >= size => None,
                 Some(root) => {
                     let link = Link { cid: *root, size, tsize: 0 };
@@ -222,7 +221,7 @@ impl OpenFiles {
             return Err(Errno::BADF.into());
         }
         // Limit the length up front, so that a copy within one file does not copy its own output.
-        let size = source.node.state.read().record.size;
+        let size = source.node.state.read().record().size;
         let len = len.min(size.saturating_sub(from_offset));
         if source.node.ino != target.node.ino
             && from_offset == 0
@@ -265,7 +264,7 @@ impl OpenFiles {
             return Ok(());
         }
         let (gone, dirty) = match node.read_or_snapshot() {
-            Ok(state) => (state.record.nlink == 0, state.dirty),
+            Ok(state) => (state.record().nlink == 0, state.is_dirty()),
             // The file is busy. The committer retires it once no work is left.
             Err(snapshot) => (snapshot.nlink == 0, true),
         };
@@ -284,10 +283,10 @@ impl OpenFiles {
     /// before this one leads again, so a writer must reopen it.
     pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle> {
         let ino = handle.node.ino;
-        let load = || match self.namespace.inode(ino) {
+        let load = || match self.tree.inode(ino) {
             // The data of a deleted file survives only if it is in blocks.
             Err(MetadataError::NotFound)
-                if !handle.node.state.read().dirty && old.following.patched(ino).is_none() =>
+                if !handle.node.state.read().is_dirty() && old.following.patched(ino).is_none() =>
             {
                 Ok(InodeRecord { nlink: 0, ..handle.node.row() })
             }
@@ -352,7 +351,7 @@ impl OpenFiles {
     ) -> Result<(Ino, InodeRecord, HandleId)> {
         self.access.refuse_read_only(&[parent])?;
         let node = NewNode { now: self.clock.now(), ..node };
-        let created = self.namespace.entries.create_unnamed(parent, &node)?;
+        let created = self.entries.create_unnamed(parent, &node)?;
         let ino = created.ino;
         let id =
             self.open_file(ino, options).inspect_err(|_| self.orphans.release_forgotten(ino))?;

@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use super::snapshots::Progress;
 use crate::metadata::{
-    Created, DIRECTORY_PROFILE, InodeRecord, Namespace, NewNode, Origin, Restoration,
-    SetAttributes, TreeCounts, TreeView,
+    Catalog, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor, InodeRecord, NewNode,
+    Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts, TreeView, Views,
+    XattrEditor,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -61,18 +62,18 @@ impl Making {
     ) -> Result<Ino> {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
-        let created = grafts.namespace.create(parent, name, node)?;
+        let created = grafts.entries.create(parent, name, node)?;
         let filled = grafts.fill_graft(&created, node, xattrs, content);
         if let Err(error) = filled {
             let removed = match node.kind {
-                FileKind::Directory => grafts.namespace.rmdir(parent, name, node.now)?,
-                _ => grafts.namespace.unlink(parent, name, node.now)?,
+                FileKind::Directory => grafts.entries.rmdir(parent, name, node.now)?,
+                _ => grafts.entries.unlink(parent, name, node.now)?,
             };
-            grafts.namespace.reap(removed.ino)?;
+            grafts.inode_editor.reap(removed.ino)?;
             grafts.inodes.reload(&[parent, created.ino])?;
             return Err(error);
         }
-        grafts.namespace.set_attributes(created.ino, times)?;
+        grafts.inode_editor.set_attributes(created.ino, times)?;
         // A concurrent lookup may have cached the inode without its content.
         grafts.inodes.reload(&[parent, created.ino])?;
         grafts.inodes.invalidate_directory_cids(parent)?;
@@ -92,16 +93,16 @@ impl Making {
             let blocks = GraftContent { profile: DIRECTORY_PROFILE.to_owned(), ..blocks };
             let commit = grafts.builder.content_commit(
                 ino,
-                &grafts.namespace.inode(ino)?,
+                &grafts.tree.inode(ino)?,
                 &blocks,
                 grafts.clock.now(),
             )?;
-            grafts.namespace.catalog.set_directory_blocks(ino, Some(&commit))?;
+            grafts.catalog.set_directory_blocks(ino, Some(&commit))?;
             grafts.replicator.submit(&[blocks.link.cid]);
         }
-        grafts.namespace.xattrs.set_origin(ino, origin)?;
+        grafts.xattr_editor.set_origin(ino, origin)?;
         grafts.inodes.reload(&[ino])?;
-        let inode = grafts.namespace.inode(ino)?;
+        let inode = grafts.tree.inode(ino)?;
         grafts.inodes.invalidate_directory_cids(if inode.kind == FileKind::Directory {
             ino
         } else {
@@ -124,13 +125,13 @@ impl Making {
         let grafts = &self.grafts;
         let commit = grafts.builder.content_commit(
             ino,
-            &grafts.namespace.inode(ino)?,
+            &grafts.tree.inode(ino)?,
             content,
             grafts.clock.now(),
         )?;
-        grafts.namespace.commit_contents(&[commit])?;
+        grafts.catalog.commit_contents(&[commit])?;
         grafts.replicator.submit(&[content.link.cid]);
-        grafts.namespace.set_attributes(ino, times)?;
+        grafts.inode_editor.set_attributes(ino, times)?;
         grafts.inodes.reload(&[ino])
     }
 
@@ -142,9 +143,9 @@ impl Making {
     pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<()> {
         let (grafts, (old, row)) = (&self.grafts, old);
         let now = grafts.clock.now();
-        for name in grafts.namespace.list_xattrs(old)? {
-            let value = grafts.namespace.get_xattr(old, &name)?;
-            grafts.namespace.set_xattr(new, &name, &value, (false, false), now)?;
+        for name in grafts.tree.list_xattrs(old)? {
+            let value = grafts.tree.get_xattr(old, &name)?;
+            grafts.xattr_editor.set_xattr(new, &name, &value, (false, false), now)?;
         }
         let like = SetAttributes {
             mode: Some(row.mode),
@@ -152,7 +153,7 @@ impl Making {
             gid: Some(row.gid),
             ..SetAttributes::default()
         };
-        grafts.namespace.set_attributes(new, &like)?;
+        grafts.inode_editor.set_attributes(new, &like)?;
         grafts.inodes.reload(&[new])
     }
 }
@@ -160,7 +161,14 @@ impl Making {
 component! {
     /// Starts creations that bypass the kernel.
     pub(crate) struct Grafts(shared: &Shared, base: &Base, write: &WritePath) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        entries: Arc<Entries> = Arc::clone(&shared.namespace.entries),
+        inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
+        snapshot_trees: Arc<SnapshotTrees> = Arc::clone(&shared.namespace.snapshots),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        views: Arc<Views> = Arc::clone(&shared.namespace.views),
+        xattr_editor: Arc<XattrEditor> = Arc::clone(&shared.namespace.xattrs),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
@@ -179,7 +187,7 @@ impl Grafts {
         reason = "a lease expires on the kernel's clock, with no notification"
     )]
     pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
-        let scope = CreateScope { parent, first_ino: self.namespace.numbers_from() };
+        let scope = CreateScope { parent, first_ino: self.db.numbers_from() };
         std::thread::sleep(self.kernel.begin_create(scope, name.as_bytes()));
         Making { grafts: Arc::clone(self), scope }
     }
@@ -192,13 +200,13 @@ impl Grafts {
         content: Option<GraftContent>,
     ) -> Result<()> {
         for (key, value) in xattrs {
-            self.namespace.set_xattr(created.ino, key, value, (false, false), node.now)?;
+            self.xattr_editor.set_xattr(created.ino, key, value, (false, false), node.now)?;
         }
         if let Some(content) = content.filter(|content| content.link.size > 0) {
             let commit =
                 self.builder.content_commit(created.ino, &created.inode, &content, node.now)?;
             let root = commit.root;
-            self.namespace.commit_contents(&[commit])?;
+            self.catalog.commit_contents(&[commit])?;
             self.replicator.submit(root.as_slice());
         }
         Ok(())
@@ -217,7 +225,7 @@ impl Making {
         (parent, name): (Ino, &Name),
         progress: Progress<'_>,
     ) -> Result<TreeCounts> {
-        let view = self.grafts.namespace.views.now()?;
+        let view = self.grafts.views.now()?;
         self.copy_from(&view, top, parent, name, &mut Restoration::default(), progress)
     }
 
@@ -234,15 +242,8 @@ impl Making {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
         let now = grafts.clock.now();
-        let copied = grafts.namespace.snapshots.copy_from(
-            view,
-            top,
-            parent,
-            name,
-            restoration,
-            now,
-            progress,
-        );
+        let copied =
+            grafts.snapshot_trees.copy_from(view, top, parent, name, restoration, now, progress);
         grafts.inodes.reload(&[parent])?;
         grafts.inodes.invalidate_directory_cids(parent)?;
         let (ino, counts) = copied?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::attr::Attributes;
-use crate::metadata::{InodeRecord, MetadataError, Namespace, Removed};
+use crate::metadata::{Entries, InodeEditor, InodeRecord, MetadataError, Removed, Tree};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, space_reserve};
 use crate::types::macros::component;
@@ -29,7 +29,9 @@ component! {
     /// Counts the kernel's references, and deletes the inodes that nothing refers to.
     pub(crate) struct Orphans(shared: &Shared, base: &Base, attributes: &Arc<Attributes>) {
         references: References = References::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        entries: Arc<Entries> = Arc::clone(&shared.namespace.entries),
+        inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
@@ -44,7 +46,7 @@ impl Orphans {
     /// Finds a name and takes a kernel reference to its inode.
     pub fn lookup_referenced(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord)> {
         for _ in 0..LOOKUP_ATTEMPTS {
-            let ino = self.namespace.lookup(parent, name)?.ino;
+            let ino = self.tree.lookup(parent, name)?.ino;
             if let Some(record) = self.reference(ino)? {
                 return Ok((ino, record));
             }
@@ -112,24 +114,24 @@ impl Orphans {
         }
         if self.references.retain_orphan(ino) {
             // FORGET is asynchronous, but a program expects the space back when `unlink` returns.
-            return Ok(self.namespace.entries.charge_orphan(ino, false)?);
+            return Ok(self.entries.charge_orphan(ino, false)?);
         }
         if let Some(node) = &node {
             let mut state = node.state.write();
-            if state.record.nlink > 0 {
+            if state.record().nlink > 0 {
                 // An `O_TMPFILE` file that was linked after it had been retained.
                 return Ok(());
             }
             self.captures.before_change(ino, &mut state);
-            if let Some(staging) = state.staging.take() {
+            if let Some(staging) = state.take_staging() {
                 self.budget.account_dirty_bytes(&mut state);
                 staging.discard()?;
             }
-            state.dirty = false;
+            state.mark_clean(None);
             node.pending.clear();
         }
         self.release_reserve_if_full();
-        self.namespace.reap(ino)?;
+        self.inode_editor.reap(ino)?;
         self.inode_cache.invalidate(ino);
         if node.is_some() {
             failpoint::reach("vfs.orphan.reaped");

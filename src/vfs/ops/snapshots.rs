@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::metadata::{MetadataError, Namespace, SnapshotNote, TreeCounts};
+use crate::metadata::{Database, MetadataError, SnapshotNote, SnapshotTrees, Tree, TreeCounts};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::types::macros::component;
@@ -25,7 +25,9 @@ pub(crate) type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), Meta
 component! {
     /// Makes cuts permanent as snapshots.
     pub(crate) struct Snapshots(shared: &Shared, base: &Base, cuts: &Arc<Cuts>) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        snapshot_trees: Arc<SnapshotTrees> = Arc::clone(&shared.namespace.snapshots),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         handles: Arc<HandleTable> = Arc::clone(&shared.handles),
@@ -49,32 +51,30 @@ impl Snapshots {
         self.access.refuse_read_only(&[top])?;
         let cut = self.cuts.cut(top)?;
         let roots = self.cuts.keep_sealed(&cut)?;
-        let path = self.namespace.path_of(top)?.ok_or(MetadataError::NotFound)?;
+        let path = self.tree.path_of(top)?.ok_or(MetadataError::NotFound)?;
         let path = printable_path(&path);
-        let made = self
-            .namespace
-            .snapshots
-            .create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
+        let made =
+            self.snapshot_trees.create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
         self.replicator.submit(&roots);
         self.snapshots_changed();
         let made = made?;
-        self.namespace.engine().persist()?;
+        self.db.engine().persist()?;
         Ok(made)
     }
 
     pub fn remove_snapshot(&self, name: &Name) -> Result<(), VfsError> {
         self.access.refuse_read_only(&[])?;
-        let top = self.namespace.lookup(Ino::SNAPSHOTS, name)?.ino;
+        let top = self.tree.lookup(Ino::SNAPSHOTS, name)?.ino;
         let in_snapshot = |ino: &Ino| ino.is_same_snapshot(top);
         if self.handles.has_inode(in_snapshot) {
             return Err(Errno::BUSY.into());
         }
-        let removed = self.namespace.remove_snapshot(name, self.clock.now());
+        let removed = self.snapshot_trees.remove_snapshot(name, self.clock.now());
         self.inode_cache.remove_matching(in_snapshot);
         self.directory_cids.remove_matching(in_snapshot);
         self.snapshots_changed();
         removed?;
-        Ok(self.namespace.engine().persist()?)
+        Ok(self.db.engine().persist()?)
     }
 
     fn snapshots_changed(&self) {

@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use rustix::io::Errno;
 
-use crate::metadata::{Chain, Namespace};
+use crate::metadata::{Catalog, Chain, Chains, Tree};
 use crate::replication::{
     Checkpointer, Journal, Level, Patience, Policy, Quorum, Receipt, ReplicationError, Replicator,
     WaitOn, WriteResult,
@@ -68,7 +68,9 @@ struct SyncRequest {
 component! {
     /// Makes files and names as durable as their policies require.
     pub(crate) struct Syncs(shared: &Shared, base: &Base, write: &WritePath) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         journal: Arc<Journal> = Arc::clone(&shared.journal),
@@ -168,7 +170,7 @@ impl Syncs {
             if inode.kind == FileKind::Directory {
                 let mut after = 0;
                 loop {
-                    let page = self.namespace.read_directory(at, after, 1024)?;
+                    let page = self.tree.read_directory(at, after, 1024)?;
                     stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
                     after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
                     if page.last {
@@ -184,7 +186,7 @@ impl Syncs {
             done += 1;
             progress(done, done + stack.len() as u64);
         }
-        self.sealer.release_chains(self.namespace.chains.all(), true)?;
+        self.sealer.release_chains(self.chains.all(), true)?;
         Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
     }
 
@@ -213,10 +215,10 @@ impl Syncs {
     fn sync_staged(&self, handle: &Handle) -> Result<bool> {
         let node = &handle.node;
         let mut state = node.state.write();
-        let again = std::mem::replace(&mut state.synced, true);
-        let is_row = state.staging.as_ref().is_some_and(Staging::is_row);
-        if !state.staging.as_ref().is_some_and(Staging::fits_record) {
-            if state.staging.as_ref().is_none_or(|s| !again && s.is_in_memory()) {
+        let again = state.note_sync();
+        let is_row = state.staging().is_some_and(Staging::is_row);
+        if !state.staging().is_some_and(Staging::fits_record) {
+            if state.staging().is_none_or(|s| !again && s.is_in_memory()) {
                 return Ok(false);
             }
             self.flusher.sync_bytes_of(handle, &mut state)?;
@@ -311,10 +313,9 @@ impl SyncRequest {
                     if let Some(wait) = self.copies()? {
                         return Ok(wait);
                     }
-                    self.syncs.sealer.release_chains(
-                        self.syncs.namespace.chains.get(ino).map(|one| (ino, one)),
-                        true,
-                    )?;
+                    self.syncs
+                        .sealer
+                        .release_chains(self.syncs.chains.get(ino).map(|one| (ino, one)), true)?;
                     // Without a journal, a checkpoint for each `close` would cost too much.
                     if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
                         if self.is_local() {
@@ -323,7 +324,7 @@ impl SyncRequest {
                         return Ok(Step::Done(()));
                     }
                     if self.copied.is_none() && self.quorum.with_metadata && !self.is_local() {
-                        self.syncs.namespace.settle_empty(ino)?;
+                        self.syncs.catalog.settle_empty(ino)?;
                     }
                     self.stage = Stage::Naming(NameSync::Begin);
                 }

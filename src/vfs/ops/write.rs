@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use rustix::io::Errno;
 
-use crate::metadata::{ContentCommit, ContentRecord, Namespace};
+use crate::metadata::{Catalog, ContentCommit, ContentRecord, RestorePoints, Tree};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::{LocalStore, Staging};
@@ -23,7 +23,8 @@ use crate::vfs::cut::bursts::Bursts;
 use crate::vfs::cut::restore_point::PointMaker;
 use crate::vfs::error::Result;
 use crate::vfs::handle::{Handle, HandleId, HandleTable};
-use crate::vfs::node::{Node, NodeState};
+use crate::vfs::node::Node;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::{BaseContent, ContentReader};
 use crate::vfs::shared::Shared;
@@ -40,7 +41,9 @@ component! {
         write: &WritePath,
         restore_points: &Arc<PointMaker>,
     ) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        points: Arc<RestorePoints> = Arc::clone(&shared.namespace.points),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
@@ -70,7 +73,7 @@ impl FileWriter {
         self.access.refuse_fenced()?;
         let mut state = self.locks.write_node(&handle.node)?;
         self.inodes.flags_of_locked(&handle.node, &mut state)?.permit_addition()?;
-        let at = if handle.options.append { state.record.size } else { offset };
+        let at = if handle.options.append { state.record().size } else { offset };
         self.write_to(&handle, &mut state, at, data)
     }
 
@@ -97,16 +100,16 @@ impl FileWriter {
         self.backpressure.refuse_until_evicted(cost)?;
         self.budget.admit(cost)?;
         let end = at.saturating_add(data.len() as u64);
-        let len = end.max(state.record.size);
-        if at < state.record.size && !state.dirty {
-            self.bursts.note_loss(&self.namespace, handle.node.ino, &state.record);
+        let len = end.max(state.record().size);
+        if at < state.record().size && !state.is_dirty() {
+            self.bursts.note_loss(&self.points, handle.node.ino, state.record());
         }
         self.change(&handle.node, state, len, |staging, base| staging.write_at(at, data, base))?;
-        state.unjournaled.wrote(at..end);
+        state.unjournaled_mut().wrote(at..end);
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
         self.hasher.note_written(&handle.node, state, at, data.len() as u64);
         handle.note_write();
-        Ok(state.record.size)
+        Ok(state.record().size)
     }
 
     /// Applies a change that makes the staged file `len` bytes long, creating the staging if
@@ -118,49 +121,43 @@ impl FileWriter {
         len: u64,
         apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
     ) -> Result<()> {
-        if state.record.kind != FileKind::File {
+        if state.record().kind != FileKind::File {
             return Err(Errno::INVAL.into());
         }
         self.bursts.note_write();
-        let record = state.record.clone();
+        let record = state.record().clone();
         let resized = len != record.size;
         if resized {
             self.budget.count_growth(node.ino, state, len, false)?;
         }
-        let fresh = state.staging.is_none();
-        let staging = state.staging.get_or_insert_with(|| {
-            self.store.stage(node.ino, record.size, self.budget.staging_options())
-        });
+        let fresh = state.staging().is_none();
+        let staging = state
+            .staging_or(|| self.store.stage(node.ino, record.size, self.budget.staging_options()));
         let base = self.reader.base_of(&record, staging.original_size());
         // Spill first: a failure after the change would leave it partly applied.
         let in_memory = self.budget.memory_bytes() + self.hash_queue.retained.bytes();
         let over = in_memory > self.options.dirty_bytes;
         let spilled = if over { staging.spill() } else { Ok(()) };
         let result = spilled.and_then(|()| apply(staging, &base));
-        let size = staging.len();
         if let Err(error) = result {
-            if fresh && let Some(staging) = state.staging.take() {
+            if fresh && let Some(staging) = state.take_staging() {
                 // Nothing changed, so the committed content is still complete.
                 staging.discard()?;
             } else {
-                state.unjournaled.invalidate();
+                state.unjournaled_mut().invalidate();
                 self.undo_growth(state);
-                if state.dirty {
+                if state.is_dirty() {
                     node.pending.changed();
                 }
             }
             if resized {
-                self.budget.count_growth(node.ino, state, state.record.size, true)?;
+                self.budget.count_growth(node.ino, state, state.record().size, true)?;
             }
             self.budget.account_dirty_bytes(state);
             return Err(error.into());
         }
         self.budget.account_dirty_bytes(state);
-        let now = self.clock.now();
-        state.record.size = size;
-        state.record.mtime = now;
-        state.record.ctime = now;
-        state.dirty = true;
+        state.changed(Some(self.clock.now()));
         node.pending.changed();
         Ok(())
     }
@@ -168,13 +165,15 @@ impl FileWriter {
     /// Truncates the staging back to the recorded size after a failed change. If that fails too,
     /// the record takes the staging's size.
     fn undo_growth(&self, state: &mut NodeState) {
-        let Some(staging) = &mut state.staging else { return };
-        if staging.len() > state.record.size {
-            let base = self.reader.base_of(&state.record, staging.original_size());
-            if let Err(error) = staging.set_len(state.record.size, &base) {
-                tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
-                (state.record.size, state.dirty) = (staging.len(), true);
-            }
+        let record = state.record().clone();
+        let Some(staging) = state.staging_mut().filter(|staging| staging.len() > record.size)
+        else {
+            return;
+        };
+        let base = self.reader.base_of(&record, staging.original_size());
+        if let Err(error) = staging.set_len(record.size, &base) {
+            tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
+            state.changed(None);
         }
     }
 
@@ -191,14 +190,17 @@ impl FileWriter {
             self.restore_points.before_removal(&before);
         }
         let mut state = self.locks.write_node(node)?;
-        if size < state.record.size && !state.dirty {
-            self.bursts.note_loss(&self.namespace, node.ino, &state.record);
+        if size < state.record().size && !state.is_dirty() {
+            self.bursts.note_loss(&self.points, node.ino, state.record());
         }
-        if state.record.size == size && state.staging.is_none() && state.record.content.is_none() {
+        if state.record().size == size
+            && state.staging().is_none()
+            && state.record().content.is_none()
+        {
             return Ok(());
         }
         self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
-        state.unjournaled.truncated(size);
+        state.unjournaled_mut().truncated(size);
         Ok(())
     }
 
@@ -221,7 +223,7 @@ impl FileWriter {
         } else {
             protection.permit_change()?;
         }
-        let size = state.record.size;
+        let size = state.record().size;
         let len = if keep || range.is_empty() { size } else { size.max(range.end) };
         let node = &handle.node;
         let changed = match flags - F::KEEP_SIZE {
@@ -238,7 +240,7 @@ impl FileWriter {
         };
         if changed.is_ok() && !(flags - F::KEEP_SIZE).is_empty() {
             // A patch cannot describe a hole.
-            state.unjournaled.invalidate();
+            state.unjournaled_mut().invalidate();
         }
         handle.changed();
         changed
@@ -252,21 +254,21 @@ impl FileWriter {
     ) -> Result<Option<u64>> {
         let record = {
             let state = self.locks.read_node(source)?;
-            if state.dirty || state.record.size > len {
+            if state.is_dirty() || state.record().size > len {
                 return Ok(None);
             }
-            state.record.clone()
+            state.record().clone()
         };
         let Some(root) = record.content else { return Ok(None) };
-        let Some(content) = self.namespace.content(&root)? else { return Ok(None) };
+        let Some(content) = self.catalog.content(&root)? else { return Ok(None) };
         self.access.refuse_fenced()?;
         let mut state = self.locks.write_node(target)?;
         self.inodes.flags_of_locked(target, &mut state)?.permit_addition()?;
-        if state.dirty || state.staging.is_some() || state.record.size > 0 {
+        if state.is_dirty() || state.staging().is_some() || state.record().size > 0 {
             return Ok(None);
         }
         // The replica limits come from the destination's policy.
-        let policy = self.policies.policy_of_locked(&state.record)?;
+        let policy = self.policies.policy_of_locked(state.record())?;
         let pin = self.replicator.judge(&policy, &content.copies);
         let min = policy.min;
         let target_copies = policy.target;
@@ -274,7 +276,7 @@ impl FileWriter {
         let commit = ContentCommit {
             shared: true,
             ino: target.ino,
-            version: state.record.version,
+            version: state.record().version,
             root: Some(root),
             record: ContentRecord { min, target: target_copies, max, pin, ..content },
             enqueue: self.replicator.wants_copies(&policy),
@@ -282,10 +284,10 @@ impl FileWriter {
             mtime: self.clock.now(),
         };
         let enqueued = commit.enqueue;
-        if self.namespace.commit_contents(&[commit])? != [true] {
+        if self.catalog.commit_contents(&[commit])? != [true] {
             return Ok(None);
         }
-        state.apply_stored_record(self.namespace.inode(target.ino)?);
+        state.apply_stored_record(self.tree.inode(target.ino)?);
         drop(state);
         self.inode_cache.invalidate(target.ino);
         if enqueued {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustix::io::Errno;
 
 use super::directory_cid::CidCalculator;
-use crate::metadata::{InodeFlags, Namespace, PinState, Principal, TreeCheck};
+use crate::metadata::{Catalog, InodeFlags, PinState, Principal, Tree, TreeCheck, XattrEditor};
 use crate::replication::Replicator;
 use crate::runtime::{Clock, Step, User};
 use crate::types::macros::component;
@@ -32,7 +32,9 @@ const MAX_NAME: usize = 255;
 component! {
     /// Reads and changes extended attributes.
     pub(crate) struct Xattrs(shared: &Shared, base: &Base, cids: &Arc<CidCalculator>) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        xattr_editor: Arc<XattrEditor> = Arc::clone(&shared.namespace.xattrs),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
@@ -97,7 +99,7 @@ impl Xattrs {
                 let user = user.get_or_insert_with(|| {
                     Principal::User(Arc::new(User { uid, groups: caller.groups() }))
                 });
-                match tree.step(&xattrs.namespace.tree, user)? {
+                match tree.step(&xattrs.tree, user)? {
                     Some(true) => check = None,
                     Some(false) => return Err(Errno::ACCESS.into()),
                     None => {
@@ -117,7 +119,7 @@ impl Xattrs {
             b"policy" => Ok(self.policies.policy_of(ino)?.to_string().into_bytes()),
             b"copies" => {
                 let content = match &self.inodes.record(ino)?.content {
-                    Some(root) => self.namespace.content(root)?,
+                    Some(root) => self.catalog.content(root)?,
                     None => None,
                 };
                 let copies = content.map(|content| content.copies).unwrap_or_default();
@@ -136,13 +138,13 @@ impl Xattrs {
             let state = node.state.read();
             match () {
                 () if node.failures.lock().is_unreported() => "error",
-                () if state.recorded => "staged",
-                () if state.dirty => "dirty",
+                () if state.is_recorded() => "staged",
+                () if state.is_dirty() => "dirty",
                 () => "clean",
             }
         });
         let Some(root) = self.inodes.record(ino)?.content else { return Ok(local.to_owned()) };
-        let Some(content) = self.namespace.content(&root)? else { return Ok(local.to_owned()) };
+        let Some(content) = self.catalog.content(&root)? else { return Ok(local.to_owned()) };
         let pin = match content.pin {
             PinState::BelowMin => "below_min",
             PinState::BelowTarget => "below_target",
@@ -184,7 +186,7 @@ impl Xattrs {
             return Err(Errno::PERM.into());
         }
         self.locks.refuse_busy(ino)?;
-        self.namespace.set_xattr(ino, name, value, (create, replace), self.clock.now())?;
+        self.xattr_editor.set_xattr(ino, name, value, (create, replace), self.clock.now())?;
         self.inodes.reload(&[ino])
     }
 
@@ -194,7 +196,7 @@ impl Xattrs {
         if !self.inodes.record(ino)?.has_xattrs {
             return Ok(Vec::new());
         }
-        let mut names = self.namespace.list_xattrs(ino)?;
+        let mut names = self.tree.list_xattrs(ino)?;
         names.retain(|name| !InodeFlags::is_attribute(name));
         Ok(names)
     }
@@ -209,7 +211,7 @@ impl Xattrs {
             return Err(Errno::PERM.into());
         }
         self.locks.refuse_busy(ino)?;
-        self.namespace.remove_xattr(ino, name, self.clock.now())?;
+        self.xattr_editor.remove_xattr(ino, name, self.clock.now())?;
         self.inodes.reload(&[ino])
     }
 
@@ -225,7 +227,7 @@ impl Xattrs {
             _ => {}
         }
         self.locks.refuse_busy(ino)?;
-        self.namespace.set_acl(ino, name, list, drop_setgid, self.clock.now())?;
+        self.xattr_editor.set_acl(ino, name, list, drop_setgid, self.clock.now())?;
         self.inodes.reload(&[ino])
     }
 }

@@ -22,7 +22,7 @@ use crate::vfs::base::following::FollowedTree;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::NodeState;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
@@ -285,17 +285,17 @@ impl ContentReader {
 
     /// Reads the file's current data, including staged writes, up to the end of the file.
     pub fn read_state(&self, state: &NodeState, offset: u64, buf: &mut [u8]) -> Result<usize> {
-        if let Some(staging) = &state.staging {
-            let base = self.base_of(&state.record, staging.original_size());
+        if let Some(staging) = state.staging() {
+            let base = self.base_of(state.record(), staging.original_size());
             return Ok(staging.read_at(offset, buf, &base)?);
         }
-        let want = state.record.size.saturating_sub(offset).min(buf.len() as u64) as usize;
+        let want = state.record().size.saturating_sub(offset).min(buf.len() as u64) as usize;
         let buf = &mut buf[..want];
-        match &state.record.content {
+        match &state.record().content {
             Some(root) => {
                 self.store.note_read(root);
-                let link = Link { cid: *root, size: state.record.size, tsize: 0 };
-                let listed = state.leaves.as_ref().map(|leaves| leaves.as_slice());
+                let link = Link { cid: *root, size: state.record().size, tsize: 0 };
+                let listed = state.leaves();
                 self.read_content(&link, listed, offset, buf)?;
             }
             None => buf.fill(0),

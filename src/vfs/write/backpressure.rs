@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::commit::Committer;
 use super::commit_queue::CommitQueue;
-use crate::metadata::Namespace;
+use crate::metadata::Database;
 use crate::replication::Replicator;
 use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
@@ -65,7 +65,7 @@ component! {
     pub(crate) struct Backpressure(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
         is_waiting: AtomicBool = AtomicBool::default(),
         state: Mutex<State> = Mutex::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
@@ -122,7 +122,7 @@ impl Backpressure {
         let awaits_backend = || {
             state.stall.as_ref().is_none_or(|stall| stall.bytes_sent != bytes_sent)
                 && shrank_at.elapsed() < OUTAGE_PATIENCE
-                && (has_awaited_backend || self.namespace.stats().queued > 0)
+                && (has_awaited_backend || self.db.stats().queued > 0)
         };
         if number > MAX_ROUNDS && !awaits_backend() {
             tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");

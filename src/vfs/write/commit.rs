@@ -25,7 +25,7 @@ use super::retry_schedule::RetrySchedule;
 use super::staged::Flusher;
 use super::write_behind::{HashedLeaf, LeafHasher};
 use crate::content::{Changed, Link, Zeros};
-use crate::metadata::{ContentCommit, MetadataError, Namespace};
+use crate::metadata::{Catalog, ContentCommit, MetadataError, QuotaMeter, Tree};
 use crate::replication::Replicator;
 use crate::runtime::{Step, failpoint};
 use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
@@ -43,8 +43,8 @@ use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::{Result, VfsError};
-use crate::vfs::journal::dirty_ranges::DirtyRanges;
-use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::read::demand_fetch::DemandFetch;
@@ -90,7 +90,9 @@ component! {
     ) {
         retries: RetrySchedule = RetrySchedule::default(),
         blocked_commits: BlockedCommits = BlockedCommits::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        quota_meter: Arc<QuotaMeter> = Arc::clone(&shared.namespace.quota_meter),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
@@ -146,7 +148,7 @@ impl Committer {
         &self,
         node: &Arc<Node>,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
-        let begun = node.state.read().dirty.then(|| {
+        let begun = node.state.read().is_dirty().then(|| {
             let (done, ended) = oneshot::channel();
             self.commit_queue.push(node, Some(done));
             ended
@@ -164,7 +166,8 @@ impl Committer {
 
     pub fn commit_all(&self) -> Result<()> {
         let mut first = Ok(());
-        let named = self.nodes.all().into_iter().filter(|node| node.state.read().record.nlink > 0);
+        let named =
+            self.nodes.all().into_iter().filter(|node| node.state.read().record().nlink > 0);
         let waits: Vec<_> = named.map(|node| self.begin_commit(&node)).collect();
         for wait in waits {
             let ended = self.replicator.block_on(wait);
@@ -202,7 +205,7 @@ impl Committer {
             let Some(request) = nodes.get(&node.ino) else { continue };
             // An unlinked file is committed only if a caller waits for it.
             let wanted = !request.waiters.is_empty();
-            if !state.dirty || (state.record.nlink == 0 && !wanted) {
+            if !state.is_dirty() || (state.record().nlink == 0 && !wanted) {
                 continue;
             }
             match self.fetch.with_fetched(&request.fetched, || self.hash(node, state)) {
@@ -245,7 +248,7 @@ impl Committer {
                     if let Err(error) = self.finish_commit(state, &result.commit, kept) {
                         failures.insert(*ino, error);
                     }
-                    if !state.dirty {
+                    if !state.is_dirty() {
                         node.pending.clear();
                     }
                     if kept && result.commit.enqueue {
@@ -264,7 +267,7 @@ impl Committer {
         for (node, state) in &locked {
             if let Some(error) = failures.get(&node.ino) {
                 self.commit_failed(node, error);
-            } else if !state.dirty || state.record.nlink == 0 {
+            } else if !state.is_dirty() || state.record().nlink == 0 {
                 self.retries.ended(node.ino);
             }
         }
@@ -301,14 +304,14 @@ impl Committer {
     fn correct_holes(&self, node: &Node) {
         let reported_holes = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
         let wrong = reported_holes != u64::MAX
-            && node.state.try_read().is_none_or(|state| state.record.holes != reported_holes);
+            && node.state.try_read().is_none_or(|state| state.record().holes != reported_holes);
         if wrong {
             self.kernel.invalidate_attributes(node.ino);
         }
     }
 
     fn is_gone(&self, ino: Ino) -> bool {
-        match self.namespace.inode(ino) {
+        match self.tree.inode(ino) {
             Ok(row) => row.nlink == 0,
             Err(error) => matches!(error, MetadataError::NotFound),
         }
@@ -327,7 +330,7 @@ impl Committer {
         failpoint::reach("vfs.commit.appended");
         let mut sealed: Vec<(&mut Staging, Vec<SealedLeaf>)> = Vec::new();
         for (node, state) in locked.iter_mut() {
-            if let (Some(result), Some(staging)) = (hashed.get(&node.ino), state.staging.as_mut())
+            if let (Some(result), Some(staging)) = (hashed.get(&node.ino), state.staging_mut())
                 && !result.sealed.is_empty()
             {
                 sealed.push((staging, result.sealed.clone()));
@@ -341,7 +344,7 @@ impl Committer {
         failpoint::reach("vfs.commit.durable");
         let commits: Vec<ContentCommit> =
             hashed.values().map(|result| result.commit.clone()).collect();
-        let flags = match self.namespace.commit_contents(&commits) {
+        let flags = match self.catalog.commit_contents(&commits) {
             Ok(flags) => flags.into_iter().map(Ok).collect(),
             // Retry individually, so that a damaged or over-quota record does not fail the others.
             Err(_) if commits.len() > 1 => commits.iter().map(|one| self.commit_one(one)).collect(),
@@ -354,14 +357,14 @@ impl Committer {
     /// Syncs a staging file that does not become a segment. Its data was read back for hashing, so
     /// a writeback error must be detected.
     fn sync_unsealed(state: &mut NodeState, result: &HashedFile) -> Result<()> {
-        match &mut state.staging {
+        match state.staging_mut() {
             Some(staging) if result.sealed.is_empty() => Ok(staging.sync_bytes()?),
             _ => Ok(()),
         }
     }
 
     fn commit_one(&self, commit: &ContentCommit) -> Result<bool> {
-        let flags = self.namespace.commit_contents(std::slice::from_ref(commit))?;
+        let flags = self.catalog.commit_contents(std::slice::from_ref(commit))?;
         Ok(flags == [true])
     }
 
@@ -373,30 +376,20 @@ impl Committer {
         kept: bool,
     ) -> Result<()> {
         self.captures.committed(commit);
-        (state.chain, state.unjournaled) = (None, DirtyRanges::default());
-        if let Some(staging) = state.staging.take() {
+        state.set_chain(None);
+        if let Some(staging) = state.take_staging() {
             self.budget.account_dirty_bytes(state);
             staging.discard_unless_sealed()?;
         }
         failpoint::reach("vfs.commit.settled");
         telemetry::metrics().vfs_commits.inc();
-        state.leaves = None;
-        *state.unlisted_reads.get_mut() = 0;
-        state.dirty = false;
-        state.recorded = false;
+        let before = state.record().content;
+        state.mark_clean(kept.then_some(commit));
         self.inode_cache.invalidate(commit.ino);
-        if kept {
-            if let Some((old, new)) = state.record.content.zip(commit.root) {
-                self.replicator.note_edit(old, new);
-            }
-            state.record.content = commit.root;
-            state.record.profile.clone_from(&commit.record.profile);
-            state.record.size = commit.size;
-            state.record.holes = commit.record.holes;
-            state.stored_size = commit.size;
-            state.record.version += 1;
-        } else {
-            self.namespace.stage_growth(commit.ino, 0, true)?;
+        if !kept {
+            self.quota_meter.stage_growth(commit.ino, 0, true)?;
+        } else if let Some((old, new)) = before.zip(commit.root) {
+            self.replicator.note_edit(old, new);
         }
         Ok(())
     }
@@ -404,10 +397,10 @@ impl Committer {
     /// Hashes the changed leaves of a file. On failure, such as a missing block, the hashes
     /// computed so far are kept for the retry.
     fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<HashedFile> {
-        let mut hashes = std::mem::take(&mut state.hashes);
+        let mut hashes = std::mem::take(state.hashes_mut());
         let hashed = self.hash_with(node, state, &mut hashes);
         if hashed.is_err() {
-            state.hashes = hashes;
+            *state.hashes_mut() = hashes;
         }
         hashed
     }
@@ -418,12 +411,12 @@ impl Committer {
         state: &mut NodeState,
         hashes: &mut LeafHashes,
     ) -> Result<HashedFile> {
-        let record = state.record.clone();
+        let record = state.record().clone();
         let numbers = self.policies.policy_numbers(node.ino, &record)?;
-        let Some(staging) = state.staging.as_mut() else {
+        let Some(staging) = state.staging_mut() else {
             // Only times changed.
             let content = match &record.content {
-                Some(root) => self.namespace.content(root)?,
+                Some(root) => self.catalog.content(root)?,
                 None => None,
             };
             let link =
@@ -567,10 +560,10 @@ impl Committer {
 
     fn record_node(&self, node: &Arc<Node>) -> Result<()> {
         let mut state = node.state.write();
-        if !state.dirty || state.record.nlink == 0 {
+        if !state.is_dirty() || state.record().nlink == 0 {
             return Ok(());
         }
-        let Some(staging) = &mut state.staging else { return Ok(()) };
+        let Some(staging) = state.staging_mut() else { return Ok(()) };
         staging.sync()?;
         self.flusher.record_staged(node, &mut state)?;
         tracing::warn!(ino = %node.ino, "cannot commit a file; the next mount will retry");

@@ -130,10 +130,10 @@ impl IntervalFlush {
             return;
         }
         let Some(mut state) = node.state.try_write_for(LOCK_WAIT) else { return };
-        if !state.dirty || state.record.nlink == 0 {
+        if !state.is_dirty() || state.record().nlink == 0 {
             return;
         }
-        let needs_sync = state.staging.as_ref().is_some_and(|staging| !staging.fits_record());
+        let needs_sync = state.staging().is_some_and(|staging| !staging.fits_record());
         let synced = if needs_sync { self.flusher.sync_staging(node, &mut state) } else { Ok(()) };
         let recorded = synced.and_then(|()| self.flusher.record_staged(node, &mut state));
         self.budget.account_dirty_bytes(&mut state);

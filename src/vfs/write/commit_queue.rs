@@ -16,7 +16,8 @@ use super::batch_delay::BatchDelay;
 use crate::runtime::Worker;
 use crate::store::Staging;
 use crate::vfs::error::Errno;
-use crate::vfs::node::{Node, NodeState};
+use crate::vfs::node::Node;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::read::fetched_blocks::FetchedBlocks;
 
 /// Maximum files per batch.
@@ -133,8 +134,7 @@ impl CommitQueue {
     }
 
     pub fn push_request(&self, request: CommitRequest) {
-        let in_memory =
-            |state: &NodeState| state.staging.as_ref().is_none_or(Staging::is_in_memory);
+        let in_memory = |state: &NodeState| state.staging().is_none_or(Staging::is_in_memory);
         let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
         let mut queue = self.queue.lock();
         queue.urgent |= !request.waiters.is_empty();
@@ -167,7 +167,7 @@ impl CommitQueue {
         }
         let (mut batch, mut bytes): (Vec<CommitRequest>, u64) = (Vec::new(), 0);
         while let Some(request) = queue.waiting.pop_front() {
-            let known = request.node.state.try_read().map(|s| (s.record.size, s.charged));
+            let known = request.node.state.try_read().map(|s| (s.record().size, s.memory_bytes()));
             let large = known.is_none_or(|(size, _)| size > LARGE_BYTES);
             bytes += known.map_or(0, |(_, held)| held);
             if (large || bytes > max_bytes) && !batch.is_empty() {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::content::{Changed, ContentError, Link, Zeros, holes, leaf, rebuild};
 use crate::metadata::{
-    ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, Namespace, VerifyMethod,
+    Catalog, ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, VerifyMethod,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -50,7 +50,7 @@ component! {
     /// Makes content, but gives it to no inode.
     pub(crate) struct ContentBuilder(shared: &Shared, base: &Base) {
         hashed_bytes: AtomicU64 = AtomicU64::default(),
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
@@ -108,7 +108,7 @@ impl ContentBuilder {
         let profile = self.options.profile;
         let base = match &record.content {
             Some(root) if record.profile.is_empty() => {
-                self.namespace.content(root)?.map(|base| (*root, base))
+                self.catalog.content(root)?.map(|base| (*root, base))
             }
             _ => None,
         };

@@ -12,7 +12,10 @@ use std::sync::Arc;
 use super::commit::Committer;
 use super::staged::Flusher;
 use super::stranded::StrandedFiles;
-use crate::metadata::{Chain, EventKind, InodeRecord, MetadataError, Namespace, StagedRecord};
+use crate::metadata::{
+    Catalog, Chain, Chains, Database, EventKind, InodeRecord, MetadataError, StagedRecord,
+    StagedRows, Tree,
+};
 use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, Staging, StoreError};
@@ -36,7 +39,11 @@ component! {
         flusher: &Arc<Flusher>,
         committer: &Arc<Committer>,
     ) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        staged_rows: Arc<StagedRows> = Arc::clone(&shared.namespace.staging),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
@@ -57,8 +64,8 @@ impl CrashRecovery {
     pub fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains =
-            if patches.is_empty() { Vec::new() } else { self.namespace.chains.staged_chains()? };
-        for (ino, chain) in self.namespace.chains.unreplayed_chains()? {
+            if patches.is_empty() { Vec::new() } else { self.chains.staged_chains()? };
+        for (ino, chain) in self.chains.unreplayed_chains()? {
             if !patches.of(chain.id).is_empty() {
                 let staging = self.replay_chain(ino, &chain, &patches)?;
                 self.record_replayed(ino, &chain, &staging)?;
@@ -73,7 +80,7 @@ impl CrashRecovery {
             }
         }
         if !patches.is_empty() {
-            self.namespace.engine().persist()?;
+            self.db.engine().persist()?;
             failpoint::reach("journal.replay.persisted");
         }
         Ok(patches.remove()?)
@@ -83,9 +90,9 @@ impl CrashRecovery {
     /// no further patches will turn up, so the others are adopted as they are.
     pub fn repair_held_files(&self, is_final: bool) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
-        let staged_chains = self.namespace.chains.staged_chains()?;
+        let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
-            let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().dirty);
+            let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().is_dirty());
             let found = staged_chains.iter().find(|(one, ..)| *one == ino && !is_rewritten);
             if let Some((_, chain, staged)) = found {
                 if self.can_rebuild(ino, chain, staged, &patches)? {
@@ -93,10 +100,11 @@ impl CrashRecovery {
                 } else if !is_final {
                     continue;
                 }
-                for (_, staged) in self.namespace.staged()?.iter().filter(|(one, _)| *one == ino) {
+                for (_, staged) in self.staged_rows.staged()?.iter().filter(|(one, _)| *one == ino)
+                {
                     self.adopt_record(ino, staged, false)?;
                 }
-                self.namespace.engine().persist()?;
+                self.db.engine().persist()?;
                 self.inodes.content_changed(ino)?;
                 self.kernel.invalidate_attributes(ino);
             }
@@ -121,7 +129,7 @@ impl CrashRecovery {
         if saved >= chain.patches {
             return Ok(saved == chain.patches);
         }
-        let sizes = (staged.size, staged.base_size, self.namespace.inode(ino)?.size);
+        let sizes = (staged.size, staged.base_size, self.tree.inode(ino)?.size);
         let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
         Ok(!local.is_ok_and(|staging| staging.damage().is_none()))
     }
@@ -162,7 +170,7 @@ impl CrashRecovery {
         expected: &Staging,
         ranges: impl Iterator<Item = &'r Range<u64>>,
     ) -> Result<bool> {
-        let inode = self.namespace.inode(ino)?;
+        let inode = self.tree.inode(ino)?;
         let sizes = (staged.size, staged.base_size, inode.size);
         let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options())?;
         if local.damage().is_some() {
@@ -182,7 +190,7 @@ impl CrashRecovery {
     }
 
     fn replay_chain(&self, ino: Ino, chain: &Chain, patches: &SavedPatches) -> Result<Staging> {
-        let inode = self.namespace.inode(ino)?;
+        let inode = self.tree.inode(ino)?;
         let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
         let base = self.reader.base_of(&inode, inode.size);
         if inode.content.is_some() {
@@ -209,33 +217,32 @@ impl CrashRecovery {
     fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<()> {
         let staged = StagedRecord {
             size: staging.len(),
-            base: self.namespace.inode(ino)?.content,
+            base: self.tree.inode(ino)?.content,
             base_size: staging.base_size(),
             mtime: chain.mtime,
             pages: staging.pages(),
         };
-        Ok(self.namespace.put_staged(ino, &staged)?)
+        Ok(self.staged_rows.put_staged(ino, &staged)?)
     }
 
     /// Replaces the content `lost` of an inode by its previous one.
     pub fn roll_back(&self, ino: Ino, lost: &Cid) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
         let mut state = node.state.write();
-        let inode = self.namespace.inode(ino)?;
-        let outcome = if state.dirty || inode.content != Some(*lost) {
+        let inode = self.tree.inode(ino)?;
+        let outcome = if state.is_dirty() || inode.content != Some(*lost) {
             Rollback::NotNeeded
         } else if inode.kind == FileKind::Directory {
-            self.namespace.catalog.set_directory_blocks(ino, None)?;
+            self.catalog.set_directory_blocks(ino, None)?;
             Rollback::NotNeeded
-        } else if restore_fallback(&self.namespace, ino, &inode)? {
+        } else if restore_fallback(&self.catalog, ino, &inode)? {
             Rollback::Restored
         } else {
             Rollback::NoFallback
         };
-        let inode = self.namespace.inode(ino)?;
+        let inode = self.tree.inode(ino)?;
         self.replicator.submit(inode.content.as_slice());
         self.inode_cache.invalidate(ino);
-        state.leaves = None;
         state.apply_stored_record(inode);
         drop(state);
         self.nodes.retire(&node);
@@ -249,7 +256,7 @@ impl CrashRecovery {
     pub fn has_stranded_bytes(&self) -> Result<bool> {
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
         self.stranded
-            .exist(|| Ok(self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino))))
+            .exist(|| Ok(self.staged_rows.staged()?.iter().any(|(ino, _)| !is_adopted(*ino))))
     }
 
     /// Returns the files that cannot be opened until a backend's journal repairs them.
@@ -261,15 +268,14 @@ impl CrashRecovery {
     pub fn adopt_staged(&self) -> Result<()> {
         let mut repairable = Vec::new();
         if self.checkpointer.has_unread_journal() {
-            repairable
-                .extend(self.namespace.chains.staged_chains()?.into_iter().map(|(ino, ..)| ino));
+            repairable.extend(self.chains.staged_chains()?.into_iter().map(|(ino, ..)| ino));
         }
         let mut kept = Vec::new();
-        for (ino, staged) in self.namespace.staged()? {
+        for (ino, staged) in self.staged_rows.staged()? {
             kept.extend(self.adopt_record(ino, &staged, repairable.contains(&ino))?);
         }
         if !kept.is_empty() {
-            self.namespace.engine().persist()?;
+            self.db.engine().persist()?;
             failpoint::reach("vfs.adopt.persisted");
         }
         self.store.discard_staging_except(&kept)?;
@@ -285,10 +291,10 @@ impl CrashRecovery {
         is_repairable: bool,
     ) -> Result<Option<SegmentId>> {
         let id = Staging::id_in(&staged.pages);
-        let record: InodeRecord = match self.namespace.inode(ino) {
+        let record: InodeRecord = match self.tree.inode(ino) {
             Ok(record) if record.content == staged.base && record.nlink > 0 => record,
             Ok(_) | Err(MetadataError::NotFound) => {
-                self.namespace.delete_staged(ino)?;
+                self.staged_rows.delete_staged(ino)?;
                 return Ok(None);
             }
             Err(error @ MetadataError::Damaged { .. }) => {
@@ -347,22 +353,16 @@ impl CrashRecovery {
         }
         let node = self.inodes.node(ino)?;
         let mut state = node.state.write();
-        // Preserve a truncation made after the record was written.
-        state.record.size = staging.len();
-        state.record.mtime = staged.mtime;
-        state.record.ctime = state.record.ctime.max(staged.mtime);
-        state.staging = Some(staging);
-        state.unjournaled.invalidate();
-        state.dirty = true;
+        state.adopt(staging, staged.mtime);
         node.pending.changed();
         node.pending.update(|changes| {
             (changes.acknowledged, changes.written) = (true, staged.size);
         });
-        self.budget.count_growth(ino, &state, state.record.size, true)?;
+        self.budget.count_growth(ino, &state, state.record().size, true)?;
         // Record the adopted state, so that it survives another crash.
         match self.flusher.record_staged(&node, &mut state) {
             // The old record can be adopted again, and the file must be readable now.
-            Err(VfsError::Metadata(MetadataError::NoSpace)) => state.recorded = true,
+            Err(VfsError::Metadata(MetadataError::NoSpace)) => state.note_recorded(),
             recorded => recorded?,
         }
         failpoint::reach("vfs.adopt.adopted");

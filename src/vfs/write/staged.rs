@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::hash_queue::HashQueue;
-use crate::metadata::{Namespace, StagedRecord};
+use crate::metadata::{Database, StagedRecord, StagedRows};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, StagedPages, Staging};
 use crate::types::macros::component;
@@ -14,13 +14,15 @@ use crate::vfs::base::Base;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::Result;
 use crate::vfs::handle::Handle;
-use crate::vfs::node::{Node, NodeState};
+use crate::vfs::node::Node;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::shared::Shared;
 
 component! {
     /// Flushes staged data and the metadata to the local disk.
     pub(crate) struct Flusher(shared: &Shared, base: &Base) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        staged_rows: Arc<StagedRows> = Arc::clone(&shared.namespace.staging),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         hash_queue: Arc<HashQueue> = Arc::clone(&shared.hash_queue),
         locks: Arc<FileLocks> = Arc::clone(&base.locks),
@@ -31,7 +33,7 @@ impl Flusher {
     /// Makes the staging file durable. `stat` and `open` do not wait for it.
     pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         self.locks.mark_busy(node, state);
-        let synced = state.staging.as_mut().map_or(Ok(()), Staging::sync);
+        let synced = state.staging_mut().map_or(Ok(()), Staging::sync);
         self.locks.clear_busy(node);
         self.locks.wake_readers();
         Ok(synced?)
@@ -53,7 +55,7 @@ impl Flusher {
     /// # Errors
     /// Fails if the metadata cannot be flushed.
     pub fn persist(&self) -> Result<()> {
-        self.persisting(|| Ok(self.namespace.engine().persist()?))
+        self.persisting(|| Ok(self.db.engine().persist()?))
     }
 
     /// Runs `persist`, which makes all metadata durable, then removes the staging files that the
@@ -61,7 +63,7 @@ impl Flusher {
     pub fn persisting<T>(&self, persist: impl FnOnce() -> Result<T>) -> Result<T> {
         let mut unnamed = Vec::new();
         for aside in self.store.take_aside() {
-            let header = self.namespace.staged_page(aside.ino, Staging::HEADER_LEAF);
+            let header = self.staged_rows.staged_page(aside.ino, Staging::HEADER_LEAF);
             match header {
                 Ok(header) if header.as_ref().is_none_or(|page| !aside.is_named_by(page)) => {
                     unnamed.push(aside);
@@ -93,17 +95,17 @@ impl Flusher {
     /// Writes the file's staged record to the metadata.
     pub fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         let ino = node.ino;
-        let Some(staging) = &mut state.staging else { return Ok(()) };
+        let base = state.record().content;
+        let mtime = state.record().mtime;
+        let Some(staging) = state.staging_mut() else { return Ok(()) };
         let size = staging.len();
-        let base = state.record.content;
-        let mtime = state.record.mtime;
         let base_size = if staging.is_row() { 0 } else { staging.base_size() };
         let with = |pages| StagedRecord { size, base, base_size, mtime, pages };
         staging.record(|pages| match pages {
-            StagedPages::All(pages) => self.namespace.put_staged(ino, &with(pages)),
-            StagedPages::Changed(pages) => self.namespace.put_staged_pages(ino, &with(pages)),
+            StagedPages::All(pages) => self.staged_rows.put_staged(ino, &with(pages)),
+            StagedPages::Changed(pages) => self.staged_rows.put_staged_pages(ino, &with(pages)),
         })?;
-        state.recorded = true;
+        state.note_recorded();
         node.pending.update(|changes| changes.unflushed_since = None);
         Ok(())
     }

@@ -27,7 +27,8 @@ use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::{Node, NodeState};
+use crate::vfs::node::Node;
+use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
@@ -91,16 +92,16 @@ impl LeafHasher {
     /// Queues the leaves that a write completed for hashing, if a caller will wait for their hashes
     /// or they belong to a long stream.
     pub fn note_written(&self, node: &Arc<Node>, state: &mut NodeState, start: u64, len: u64) {
-        let sequential = state.hashes.run.end == start;
-        let first = if sequential { state.hashes.run.start } else { start };
-        state.hashes.run = first..start + len;
+        let sequential = state.hashes().run.end == start;
+        let first = if sequential { state.hashes().run.start } else { start };
+        state.hashes_mut().run = first..start + len;
         let size = u64::from(self.options.profile.chunk_size);
         let filled = start / size..(start + len) / size;
-        let staged = state.staging.as_ref().is_some_and(|staging| !staging.is_in_memory());
+        let staged = state.staging().is_some_and(|staging| !staging.is_in_memory());
         if !sequential || !staged || filled.is_empty() || !self.options.profile.raw_leaves {
             return;
         }
-        let waits = self.policies.policy_of_locked(&state.record).is_ok_and(|policy| {
+        let waits = self.policies.policy_of_locked(state.record()).is_ok_and(|policy| {
             policy.level != Level::LocalDurability || policy.wait_on == WaitOn::Close
         });
         if !waits && start - first < STREAM_LEAVES * size {
@@ -124,10 +125,10 @@ impl LeafHasher {
 
     fn read_written(&self, node: &Arc<Node>, index: u64) -> Option<WrittenLeaf> {
         let state = node.state.read();
-        let staging = state.staging.as_ref()?;
+        let staging = state.staging()?;
         let reader = staging.leaf_reader(index)?;
         let staging = staging.id();
-        if state.hashes.has(staging, index, reader.generation()) {
+        if state.hashes().has(staging, index, reader.generation()) {
             return None;
         }
         let awaited = self.awaits_copies(&state);
@@ -152,14 +153,12 @@ impl LeafHasher {
         let generation = reader.generation();
         let awaited = awaited.filter(|_| !self.zeros.covers(&link));
         let mut state = node.state.write();
-        let same = state
-            .staging
-            .as_ref()
-            .is_some_and(|s| s.id() == id && s.generation(index) == generation);
+        let same =
+            state.staging().is_some_and(|s| s.id() == id && s.generation(index) == generation);
         let mut uncacheable = Vec::new();
         if same {
             let hash = LeafHash { generation, link, checksum: Some(checksum) };
-            let previous = state.hashes.of(id).insert(index, hash);
+            let previous = state.hashes_mut().of(id).insert(index, hash);
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
             if let Some(policy) = awaited.filter(|_| previous.is_none()) {
@@ -167,9 +166,9 @@ impl LeafHasher {
                 let room = (self.options.dirty_bytes / 2).saturating_sub(in_memory);
                 let retained = self.hash_queue.retained.retain(bytes, room);
                 let leaf = StagedLeaf { index, link, reader, checksum, retained };
-                let size = state.record.size;
+                let size = state.record().size;
                 let send = |run: &_| self.replicator.send_early(&policy, size, run);
-                uncacheable = state.hashes.upload.add(leaf, send);
+                uncacheable = state.hashes_mut().upload.add(leaf, send);
             }
         }
         uncacheable.extend(
@@ -182,20 +181,21 @@ impl LeafHasher {
 
     /// Returns the file's policy if it makes a close or sync wait for backends.
     fn awaits_copies(&self, state: &NodeState) -> Option<Policy> {
-        let policy = self.policies.policy_of_locked(&state.record).ok()?;
+        let policy = self.policies.policy_of_locked(state.record()).ok()?;
         let local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
         // An unlinked file is never replicated, and a hard-linked file has the policies of all its
         // names.
-        (!local && state.record.nlink == 1 && self.replicator.wants_copies(&policy))
+        (!local && state.record().nlink == 1 && self.replicator.wants_copies(&policy))
             .then_some(policy)
     }
 
     /// Returns the leaf if neither a commit nor an upload will read it again.
     fn uncacheable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
-        let staging = state.staging.as_ref()?;
-        let hashed = state.hashes.of(staging.id()).get(&index)?.generation;
-        let reader = staging.leaf_reader(index).filter(|leaf| leaf.generation() == hashed)?;
-        let policy = self.policies.policy_of_locked(&state.record).ok()?;
+        let id = state.staging()?.id();
+        let hashed = state.hashes_mut().of(id).get(&index)?.generation;
+        let reader =
+            state.staging()?.leaf_reader(index).filter(|leaf| leaf.generation() == hashed)?;
+        let policy = self.policies.policy_of_locked(state.record()).ok()?;
         (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
 

@@ -10,7 +10,7 @@ mod write;
 pub(super) use self::write::DeltaWriter;
 use std::sync::Arc;
 
-use crate::metadata::Namespace;
+use crate::metadata::{Catalog, DeltaRows};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::{BaseReader, LocalStore};
@@ -45,7 +45,8 @@ fn base_leaf(
 component! {
     /// Stores and rebuilds the versions that are kept as deltas.
     pub(crate) struct Deltas(shared: &Shared, base: &Base, write: &WritePath) {
-        namespace: Arc<Namespace> = Arc::clone(&shared.namespace),
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        delta_rows: Arc<DeltaRows> = Arc::clone(&shared.namespace.deltas),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),

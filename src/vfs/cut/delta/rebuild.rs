@@ -130,7 +130,7 @@ impl Deltas {
     /// Returns whether opening a file may download its deltas. The open itself reports any error.
     pub fn opens_by_rebuilding(&self, ino: Ino) -> bool {
         let Ok(Some((root, _))) = self.browsed_content(ino) else { return false };
-        self.namespace.deltas.deltas_to_rebuild(&root).is_ok_and(|deltas| deltas.is_some())
+        self.delta_rows.deltas_to_rebuild(&root).is_ok_and(|deltas| deltas.is_some())
     }
 
     /// Makes a file readable for as long as the result is kept, if it is stored as deltas.
@@ -140,7 +140,7 @@ impl Deltas {
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Option<RetainedBlocks>> {
         let Some((root, record)) = self.browsed_content(ino)? else { return Ok(None) };
-        let Some(deltas) = self.namespace.deltas.deltas_to_rebuild(&root)? else { return Ok(None) };
+        let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)? else { return Ok(None) };
         let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
         Ok(Some(chain.rebuild(ino, &record)?.1))
     }
@@ -154,11 +154,11 @@ impl Deltas {
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Vec<ContentCommit>> {
         let mut commits = Vec::new();
-        for (root, delta) in self.namespace.deltas.version_deltas()? {
+        for (root, delta) in self.delta_rows.version_deltas()? {
             let ino = top.point_slot().map_or(delta.ino, |slot| delta.ino.in_point(slot));
             if view.find_inode(ino)?.is_some_and(|record| record.content == Some(root))
                 && let Some(record) = record_below(view, ino, top)?
-                && let Some(deltas) = self.namespace.deltas.deltas_to_rebuild(&root)?
+                && let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)?
             {
                 let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
                 commits.push(chain.rebuild(ino, &record)?.0);
@@ -186,7 +186,7 @@ impl Deltas {
             }
             let numbers =
                 self.policies.policy_numbers_in(view, commit.ino, &view.inode(commit.ino)?)?;
-            self.namespace.catalog.note_contents(&[self.builder.with_policy(commit, numbers)])?;
+            self.catalog.note_contents(&[self.builder.with_policy(commit, numbers)])?;
         }
         Ok(())
     }

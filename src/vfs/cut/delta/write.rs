@@ -41,9 +41,9 @@ impl<'v> DeltaWriter<'v> {
             return Ok(false);
         }
         let tip = self.earlier.remove(&commit.ino);
-        if let Some(known) = deltas.namespace.deltas.version_delta(&root)? {
+        if let Some(known) = deltas.delta_rows.version_delta(&root)? {
             self.tips.extend(tip.filter(|tip| tip.root == root).map(|tip| (commit.ino, tip)));
-            let is_complete = deltas.namespace.deltas.deltas_to_rebuild(&root)?.is_some();
+            let is_complete = deltas.delta_rows.deltas_to_rebuild(&root)?.is_some();
             return Ok(is_complete && known.ino == commit.ino);
         }
         let previous = match tip {
@@ -62,7 +62,7 @@ impl<'v> DeltaWriter<'v> {
             has_base_reference: false,
         };
         deltas.store.sync_appended()?;
-        if !deltas.namespace.deltas.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
+        if !deltas.delta_rows.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
             return Ok(false);
         }
         deltas.replicator.submit(&[data_root]);
@@ -84,7 +84,7 @@ fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bo
     Ok(tip.base == edit.base.content
         && tip.length < MAX_DELTA_CHAIN
         && tip.leaves.keys().all(|index| edit.changes.leaves.contains_key(index))
-        && deltas.namespace.deltas.deltas_to_rebuild(&tip.root)?.is_some())
+        && deltas.delta_rows.deltas_to_rebuild(&tip.root)?.is_some())
 }
 
 fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {
@@ -98,7 +98,7 @@ fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) 
     let fits =
         deltas.store.lasting_bytes()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
     let is_known =
-        commit.root.map_or(Ok(true), |root| deltas.namespace.catalog.is_stored_in_blocks(&root))?;
+        commit.root.map_or(Ok(true), |root| deltas.catalog.is_stored_in_blocks(&root))?;
     Ok(fits && !is_known)
 }
 

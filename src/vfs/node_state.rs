@@ -1,0 +1,238 @@
+//! The state of an open or dirty inode, and its transitions: changed, recorded, journaled, clean.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use super::journal::dirty_ranges::DirtyRanges;
+use super::write::leaf_hashes::LeafHashes;
+use crate::content::LeafSpan;
+use crate::metadata::{Chain, ContentCommit, InodeFlags, InodeRecord};
+use crate::store::Staging;
+use crate::types::{Cid, Timestamp};
+
+/// The mutable state of an open or dirty inode.
+pub(crate) struct NodeState {
+    /// The record as readers see it, including the size and times of staged writes.
+    record: InodeRecord,
+    /// The size in the stored record. Quotas count the difference from `record.size` as staged.
+    stored_size: u64,
+    /// The flags, once a write has read them.
+    flags: Option<InodeFlags>,
+    /// Uncommitted data.
+    staging: Option<Staging>,
+    /// The patches of `staging` that this session has journaled, and the changes after them.
+    chain: Option<Chain>,
+    unjournaled: DirtyRanges,
+    /// This file's share of the dirty-memory total, in bytes.
+    charged: u64,
+    /// This file's share of the bytes that still need disk space.
+    owed: u64,
+    /// Set once the file is synced after opening. A second sync predicts frequent syncs.
+    synced: bool,
+    /// Leaf hashes computed by write-behind.
+    hashes: LeafHashes,
+    /// Size, mtime or ctime differ from the stored row.
+    dirty: bool,
+    /// Set if the engine has a record of the staged data.
+    recorded: bool,
+    /// The leaf list of the committed content, loaded when a read first needs it.
+    leaves: Option<Arc<Vec<LeafSpan>>>,
+    /// Number of reads that found no leaf list.
+    unlisted_reads: AtomicU32,
+}
+
+impl NodeState {
+    pub fn new(record: InodeRecord) -> Self {
+        Self {
+            stored_size: record.size,
+            record,
+            flags: None,
+            staging: None,
+            chain: None,
+            unjournaled: DirtyRanges::default(),
+            charged: 0,
+            owed: 0,
+            hashes: LeafHashes::default(),
+            synced: false,
+            dirty: false,
+            recorded: false,
+            leaves: None,
+            unlisted_reads: AtomicU32::new(0),
+        }
+    }
+
+    pub fn record(&self) -> &InodeRecord {
+        &self.record
+    }
+
+    pub fn is_dirty(&self) -> bool {
+        self.dirty
+    }
+
+    pub fn is_recorded(&self) -> bool {
+        self.recorded
+    }
+
+    pub fn staging(&self) -> Option<&Staging> {
+        self.staging.as_ref()
+    }
+
+    /// Returns the staged data. A caller that changes its bytes reports that with [`Self::changed`].
+    pub fn staging_mut(&mut self) -> Option<&mut Staging> {
+        self.staging.as_mut()
+    }
+
+    pub fn staging_or(&mut self, create: impl FnOnce() -> Staging) -> &mut Staging {
+        self.staging.get_or_insert_with(create)
+    }
+
+    /// Removes staged data that is committed, unchanged or of a deleted file.
+    pub fn take_staging(&mut self) -> Option<Staging> {
+        self.staging.take()
+    }
+
+    pub fn hashes(&self) -> &LeafHashes {
+        &self.hashes
+    }
+
+    pub fn hashes_mut(&mut self) -> &mut LeafHashes {
+        &mut self.hashes
+    }
+
+    pub fn chain(&self) -> Option<&Chain> {
+        self.chain.as_ref()
+    }
+
+    pub fn unjournaled(&self) -> &DirtyRanges {
+        &self.unjournaled
+    }
+
+    pub fn unjournaled_mut(&mut self) -> &mut DirtyRanges {
+        &mut self.unjournaled
+    }
+
+    /// Notes that the journal needs none of the changes so far: `chain` or a commit has them.
+    pub fn set_chain(&mut self, chain: Option<Chain>) {
+        self.chain = chain;
+        self.unjournaled = DirtyRanges::default();
+    }
+
+    /// Returns the bytes that quotas count as staged if the file is `len` bytes long.
+    pub fn growth_at(&self, len: u64) -> i64 {
+        len.cast_signed() - self.stored_size.cast_signed()
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        self.charged
+    }
+
+    /// Updates this file's shares of the volume's dirty memory and owed disk space.
+    pub fn account(&mut self, memory_total: &AtomicU64, owed_total: &AtomicU64) {
+        let held = self.staging().map_or(0, Staging::memory_bytes);
+        let owed = self.staging().map_or(0, Staging::owed_bytes);
+        memory_total.fetch_add(held.wrapping_sub(self.charged), Ordering::Relaxed);
+        owed_total.fetch_add(owed.wrapping_sub(self.owed), Ordering::Relaxed);
+        self.charged = held;
+        self.owed = owed;
+    }
+
+    pub fn flags_or<E>(
+        &mut self,
+        load: impl FnOnce() -> Result<InodeFlags, E>,
+    ) -> Result<InodeFlags, E> {
+        if self.record.has_xattrs && self.flags.is_none() {
+            self.flags = Some(load()?);
+        }
+        Ok(self.flags.unwrap_or_default())
+    }
+
+    /// Makes the file dirty, with the size of its staged data. `at` becomes its mtime and ctime.
+    pub fn changed(&mut self, at: Option<Timestamp>) {
+        self.record.size = self.staging().map_or(self.record.size, Staging::len);
+        self.record.mtime = at.unwrap_or(self.record.mtime);
+        self.record.ctime = at.unwrap_or(self.record.ctime);
+        self.dirty = true;
+    }
+
+    /// Takes the staged data that a crash left. Its length includes a truncation after its record.
+    pub fn adopt(&mut self, staging: Staging, mtime: Timestamp) {
+        self.staging = Some(staging);
+        self.unjournaled.invalidate();
+        self.changed(None);
+        self.record.mtime = mtime;
+        self.record.ctime = self.record.ctime.max(mtime);
+    }
+
+    pub fn note_recorded(&mut self) {
+        self.recorded = true;
+    }
+
+    /// Returns whether the file was synced before.
+    pub fn note_sync(&mut self) -> bool {
+        std::mem::replace(&mut self.synced, true)
+    }
+
+    /// Follows [`Self::take_staging`], with the commit that replaced the content, if any.
+    pub fn mark_clean(&mut self, commit: Option<&ContentCommit>) {
+        self.forget_leaves();
+        self.dirty = false;
+        self.recorded = false;
+        if let Some(commit) = commit {
+            let InodeRecord { mtime, ctime, .. } = self.record;
+            self.record = InodeRecord { mtime, ctime, ..commit.applied_to(&self.record) };
+            self.stored_size = commit.size;
+        }
+    }
+
+    pub fn set_mtime(&mut self, mtime: Timestamp) {
+        self.record.mtime = mtime;
+    }
+
+    /// Changes the atime, unless it is no longer `from`.
+    pub fn advance_atime(&mut self, from: Timestamp, to: Timestamp) {
+        if self.record.atime == from {
+            self.record.atime = to;
+        }
+    }
+
+    pub fn leaves(&self) -> Option<&[LeafSpan]> {
+        self.leaves.as_deref().map(Vec::as_slice)
+    }
+
+    /// Keeps the leaf list of `content`, unless the file has other content by now.
+    pub fn set_leaves(&mut self, content: Option<Cid>, leaves: Option<Arc<Vec<LeafSpan>>>) {
+        if self.record.content == content {
+            self.leaves = leaves;
+        }
+    }
+
+    fn forget_leaves(&mut self) {
+        self.leaves = None;
+        *self.unlisted_reads.get_mut() = 0;
+    }
+
+    /// Returns whether this read should try to build the leaf list. Attempts back off exponentially
+    /// while DAG nodes of a large file are not available locally.
+    pub fn may_list(&self) -> bool {
+        self.staging.is_none()
+            && self.leaves.is_none()
+            && self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
+    }
+
+    /// Applies a changed stored record, preserving the size and times of staged writes.
+    pub fn apply_stored_record(&mut self, row: InodeRecord) {
+        if row.content != self.record.content {
+            self.forget_leaves();
+        }
+        self.stored_size = row.size;
+        self.flags = None;
+        if self.dirty {
+            let size = self.record.size;
+            let mtime = self.record.mtime;
+            let ctime = row.ctime.max(self.record.ctime);
+            self.record = InodeRecord { size, mtime, ctime, ..row };
+        } else {
+            self.record = row;
+        }
+    }
+}
