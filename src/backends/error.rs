@@ -35,6 +35,25 @@ named_enum! {
     pub const ALL: [Self; 11];
 }
 
+/// A source that tells callers more than the released [`ErrorKind`] can.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Condition {
+    #[error("the disk is unplugged")]
+    Unplugged,
+    #[error("this volume lacks a key")]
+    MissingKey,
+}
+
+impl Condition {
+    pub fn error(self, message: impl Into<String>) -> BackendError {
+        BackendError::new(ErrorKind::Unavailable, message).caused_by(self)
+    }
+
+    pub fn is_cause_of(self, error: &BackendError) -> bool {
+        error.source_as() == Some(&self)
+    }
+}
+
 /// An error from a backend operation.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
@@ -71,6 +90,12 @@ impl BackendError {
     /// Returns the source, if it has the type `T`.
     pub(crate) fn source_as<T: std::error::Error + 'static>(&self) -> Option<&T> {
         self.source.as_ref()?.downcast_ref()
+    }
+
+    /// Copies the error. Its source is dropped, unless it is a [`Condition`].
+    pub(crate) fn duplicate(&self) -> Self {
+        let source = self.source_as::<Condition>().map(|condition| (*condition).into());
+        Self { message: self.message.clone(), source, ..*self }
     }
 
     /// Puts `context` and a colon before the message.

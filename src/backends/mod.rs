@@ -47,6 +47,7 @@ pub(crate) use self::backend::Trial;
 pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 #[cfg(any(test, fuzzing))]
 pub use self::encryption::keyring::fuzz::fuzz_keyring;
+pub(crate) use self::error::Condition;
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{is_public, plaintext_warning, public_warning};
 pub(crate) use self::http::client as http_client;
@@ -55,7 +56,7 @@ pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCi
 pub use self::kinds::cluster::ClusterBackend;
 pub use self::kinds::dir::DirBackend;
 pub(crate) use self::kinds::dir::marker_at;
-pub(crate) use self::kinds::dir::removable::{Removable, Unplugged, disk_id, pinned_disk};
+pub(crate) use self::kinds::dir::removable::{Removable, disk_id, pinned_disk};
 pub use self::kinds::kubo::{KuboBackend, Publisher, Retriever};
 pub use self::kinds::memory::MemoryBackend;
 pub use self::kinds::peer;

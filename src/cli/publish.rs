@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
 use super::client::Target;
@@ -148,6 +149,7 @@ fn upload(
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
     let export = Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
     let written = target.call(&export, output);
+    let is_abandoned = has_no_reader(&to);
     drop(to);
     if written.is_ok() {
         // If the uploader has already stopped, its result carries the error.
@@ -160,11 +162,14 @@ fn upload(
     let uploaded = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
     match (uploaded, written) {
         (Ok(root), Ok(_)) => Ok(root),
-        // A broken pipe means that Kubo stopped reading, so report the upload error.
         (Err(error), Ok(_)) => Err(error),
-        (Err(uploaded), Err(written)) if written.to_string().contains("Broken pipe") => {
-            Err(uploaded)
-        }
+        // Kubo stopped reading, which broke the pipe.
+        (Err(error), Err(_)) if is_abandoned => Err(error),
         (_, Err(written)) => Err(written),
     }
+}
+
+fn has_no_reader(pipe: &std::io::PipeWriter) -> bool {
+    let mut ends = [PollFd::new(pipe, PollFlags::ERR)];
+    poll(&mut ends, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }

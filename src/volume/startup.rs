@@ -15,7 +15,7 @@ use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::{Backend, BackendError, BackendSpec, Unplugged, copy_indexes, wrap};
+use crate::backends::{Backend, BackendError, BackendSpec, Condition, copy_indexes, wrap};
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
 use crate::replication::{
@@ -386,7 +386,7 @@ impl Startup<'_> {
                 None => {}
             }
             if let Err(error) = &one.opened
-                && !(one.spec.is_removable() && Unplugged::is_cause_of(error))
+                && !(one.spec.is_removable() && Condition::Unplugged.is_cause_of(error))
             {
                 tracing::warn!(backend = %one.spec.id, %error, "a backend is unreachable");
             }

@@ -8,7 +8,7 @@ use std::path::Path;
 use url::Url;
 
 use crate::backends::open::open_plain;
-use crate::backends::{BackendSpec, Unplugged, disk_id, marker_at, mount_point_of, pinned_disk};
+use crate::backends::{BackendSpec, Condition, disk_id, marker_at, mount_point_of, pinned_disk};
 use crate::config::Config;
 use crate::types::error::{Result, failed, usage};
 use crate::types::{BackendId, printable};
@@ -71,7 +71,9 @@ pub(super) fn prepare(
 
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
     for spec in &earlier {
-        volume.registry.change(spec.clone(), Err(Unplugged::error("another disk is at its path")));
+        volume
+            .registry
+            .change(spec.clone(), Err(Condition::Unplugged.error("another disk is at its path")));
     }
     let marker = open_plain(&new, true).map_err(failed)?.backend.id();
     let marker = marker.ok_or_else(|| failed("the new backend has no marker"))?;

@@ -482,7 +482,7 @@ impl<'a> Diagnosis<'a> {
     /// Returns the remedy for a failing backend, which starts with `action`.
     fn recover(&self, backend: &BackendStatus, action: &str) -> String {
         let id = &backend.id;
-        if backend.last_error.contains("`cairn key unlock`") {
+        if self.volume.registry.fleet().read().get(id).is_some_and(|one| one.health.lacks_key()) {
             return format!(
                 "This volume lacks a key of \"{id}\"; run {}.",
                 self.command("key unlock")

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::age_keys::failure;
 use super::keyring::{Keyring, NewSlot, Slot, SlotSecret};
 use super::merge::{Evidence, Merged, merge};
-use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
 use crate::runtime::{if_exists, replace_file};
 
 pub(crate) const FOLDER: &str = "keys";
@@ -51,7 +51,7 @@ impl KeyEdit {
 pub(crate) fn no_keys() -> BackendError {
     let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` fetches \
                 those of an encrypted backend";
-    BackendError::new(ErrorKind::NotFound, text)
+    BackendError::new(ErrorKind::NotFound, text).caused_by(Condition::MissingKey)
 }
 
 #[derive(Debug, Clone)]
@@ -116,6 +116,7 @@ impl KeyStore {
     fn decode(&self, text: &str) -> Result<Keyring> {
         Keyring::decode(text).map_err(|error| {
             self.fail(format_args!("{error}; move {KEYRING} away and run `cairn key unlock`"))
+                .caused_by(Condition::MissingKey)
         })
     }
 

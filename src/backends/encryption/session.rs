@@ -14,7 +14,7 @@ use super::key_file::{KeyFile, KeyFiles};
 use super::merge::Evidence;
 use super::state::{State, StateFile};
 use super::storage::Storage;
-use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
 
 pub(super) struct Session {
     pub storage: Storage,
@@ -37,7 +37,7 @@ impl Session {
     pub fn new(storage: Storage, file: StateFile, is_public: bool) -> Result<Self> {
         let version = file.keys.version();
         let Some(keyring) = file.keys.load()? else {
-            return Err(unavailable(format!(
+            return Err(Condition::MissingKey.error(format!(
                 "{} needs keys that this volume lacks; run `cairn key unlock` if it is already \
                  encrypted, or else `cairn key add`",
                 storage.base.location()
@@ -111,7 +111,7 @@ impl Session {
     }
 
     pub fn unknown_key(&self) -> BackendError {
-        unavailable(format!(
+        Condition::MissingKey.error(format!(
             "{} uses a key that this volume lacks, because another copy of the volume has rotated \
              it; run `cairn key unlock`",
             self.location()

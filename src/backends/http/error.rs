@@ -72,7 +72,7 @@ pub(crate) fn of_transport(words: &ErrorHints, at: &str, error: reqwest::Error) 
     // If reading the request body failed locally, report that error.
     let ours = causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
     if let Some(ours) = ours {
-        return BackendError::new(ours.kind, ours.message.clone());
+        return ours.duplicate();
     }
     let (cut, text) = TransportFailure::of(error);
     let hint = match cut {

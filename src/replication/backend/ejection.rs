@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use uuid::Uuid;
 
-use crate::backends::{BackendError, Unplugged, marker_at};
+use crate::backends::{BackendError, Condition, marker_at};
 
 pub(crate) struct Ejection {
     path: PathBuf,
@@ -30,7 +30,7 @@ impl Ejection {
     }
 
     pub fn error() -> BackendError {
-        Unplugged::error("its disk was ejected")
+        Condition::Unplugged.error("its disk was ejected")
     }
 
     /// Returns whether the disk is gone, or has been since it was ejected. May block on the disk.

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::ejection::Ejection;
 use super::write_gate::{GateState, WriteGate};
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, Unplugged, kind_named};
+use crate::backends::{Backend, BackendError, BackendSpec, Condition, ErrorKind, kind_named};
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{Facts, Fleet};
 use crate::replication::send::throttle::Throttle;
@@ -78,7 +78,7 @@ impl Entry {
     /// Records why the backend could not be opened. The handle of an absent disk is dropped, because
     /// it would keep that disk's filesystem in use.
     pub fn note_cause(&mut self, error: &BackendError, fleet: &mut Fleet, now: Timestamp) {
-        let is_absent = Unplugged::is_cause_of(error);
+        let is_absent = Condition::Unplugged.is_cause_of(error);
         if is_absent {
             self.backend = None;
             self.paced = None;
@@ -158,9 +158,7 @@ impl Entry {
 
 /// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
 pub(super) fn unreachable(error: &BackendError) -> BackendError {
-    if Unplugged::is_cause_of(error) {
-        return Unplugged::error(&*error.message);
-    }
     let readable = matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
-    BackendError::new(if readable { ErrorKind::Unavailable } else { error.kind }, &*error.message)
+    let kind = if readable { ErrorKind::Unavailable } else { error.kind };
+    BackendError { kind, retry_after_ms: None, ..error.duplicate() }
 }

@@ -16,7 +16,7 @@ use super::status::{BackendState, BackendStatus};
 use super::upkeep::UpkeepFailures;
 use super::write_gate::GateState;
 use crate::backends::{
-    Backend, BackendError, BackendSpec, ErrorKind, Micros, Notice, PlaceSettings, Unplugged, Usage,
+    Backend, BackendError, BackendSpec, Condition, ErrorKind, Micros, Notice, PlaceSettings, Usage,
     open_in,
 };
 use crate::metadata::BackendRecord;
@@ -638,7 +638,7 @@ impl Registry {
 
     /// Like [`Registry::failed`], for an attempt to open the backend.
     pub(crate) fn failed_to_open(&self, id: &BackendId, error: &BackendError) {
-        if !Unplugged::is_cause_of(error) {
+        if !Condition::Unplugged.is_cause_of(error) {
             self.fleet.write().set_absent(id, false, self.clock.now());
         }
         self.failed(id, error);
@@ -728,7 +728,7 @@ impl Registry {
         let (before, now) = (self.state(id), self.clock.now());
         {
             let mut fleet = self.fleet.write();
-            let is_absent = Unplugged::is_cause_of(error);
+            let is_absent = Condition::Unplugged.is_cause_of(error);
             // The error is that of a call from before the disk left.
             if !is_absent && fleet.get(id).is_some_and(Member::is_absent) {
                 return;

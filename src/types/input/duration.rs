@@ -30,7 +30,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
     })
 }
 
-fn duration(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     if text.starts_with('-') {
         return Err("it cannot be negative");
     }

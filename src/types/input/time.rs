@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 
-use super::duration::parse_duration;
+use super::duration::duration;
 use crate::types::error::{Result, usage};
 use crate::types::units::Timestamp;
 
@@ -23,7 +23,7 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         "yesterday" => return Ok(Timestamp { seconds: midnight - DAY_SECONDS, nanoseconds: 0 }),
         _ => {}
     }
-    let age = parse_duration(lower.strip_suffix(" ago").map_or(text, |age| &text[..age.len()]));
+    let age = duration(lower.strip_suffix(" ago").map_or(text, |age| &text[..age.len()]).trim());
     if let Ok(age) = age {
         let time = now.to_system().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
         return Ok(Timestamp::from_system(time));
@@ -40,7 +40,7 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         ([first, _, _], _) if first.len() <= 2 => {
             "the order of day and month is ambiguous; write the date as YYYY-MM-DD"
         }
-        (_, Err(error)) if error.to_string().contains("comma") => super::number::AMBIGUOUS_COMMA,
+        (_, Err(cause @ super::number::AMBIGUOUS_COMMA)) => cause,
         _ => {
             "use an age (30m, 2h, 7d), a date (2026-11-22) or a time (2026-11-22T08:00:00Z, \
              2026-11-22 09:00 +01:00)"

@@ -58,8 +58,7 @@ pub(super) fn of_block(
     error: BackendError,
     probe: impl FnOnce() -> Result<(), BackendError>,
 ) -> BackendError {
-    let errno = error.source.as_ref().and_then(|source| source.downcast_ref::<Errno>());
-    if !matches!(errno, Some(&(Errno::IO | Errno::BADMSG | Errno::UCLEAN))) {
+    if !matches!(error.source_as(), Some(&(Errno::IO | Errno::BADMSG | Errno::UCLEAN))) {
         return error;
     }
     match probe() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::root::marker_at;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, Condition};
 use crate::backends::registry::setting::Setting;
 use crate::backends::settings::flag;
 use crate::backends::url_options::UrlOptions;
@@ -74,22 +74,7 @@ pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<()>> {
     }
 }
 
-/// The source of a [`BackendError`] that means a disk is absent, as opposed to failing.
-#[derive(Debug, thiserror::Error)]
-#[error("the disk is unplugged")]
-pub(crate) struct Unplugged;
-
-impl Unplugged {
-    pub fn error(message: impl Into<String>) -> BackendError {
-        BackendError::new(ErrorKind::Unavailable, message).caused_by(Self)
-    }
-
-    pub fn is_cause_of(error: &BackendError) -> bool {
-        error.source.as_ref().is_some_and(|source| source.is::<Self>())
-    }
-}
-
-/// Fails with [`Unplugged`] if `url` names a removable or pinned disk that is not at `path`. With
+/// Fails with [`Condition::Unplugged`] if `url` names a removable or pinned disk that is not at `path`. With
 /// `create`, a URL without `disk=` accepts a blank disk.
 pub(crate) fn require_plugged_in(url: &str, path: &Path, create: bool) -> Result<(), BackendError> {
     let pinned = pinned_disk(url);
@@ -98,9 +83,9 @@ pub(crate) fn require_plugged_in(url: &str, path: &Path, create: bool) -> Result
     }
     let shown = path.display();
     match marker_at(path)? {
-        None => Err(Unplugged::error(format!("its disk is not plugged in at {shown}"))),
+        None => Err(Condition::Unplugged.error(format!("its disk is not plugged in at {shown}"))),
         Some(found) if pinned.is_some_and(|disk| disk != disk_id(found)) => {
-            Err(Unplugged::error(format!("another disk is plugged in at {shown}")))
+            Err(Condition::Unplugged.error(format!("another disk is plugged in at {shown}")))
         }
         Some(_) => Ok(()),
     }

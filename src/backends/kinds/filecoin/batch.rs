@@ -83,10 +83,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         items.dedup();
         let result = send(items).await;
         for sender in senders {
-            let copy = result.as_ref().cloned().map_err(|error| BackendError {
-                retry_after_ms: error.retry_after_ms,
-                ..BackendError::new(error.kind, error.message.clone())
-            });
+            let copy = result.as_ref().cloned().map_err(BackendError::duplicate);
             // Its caller may have been cancelled.
             drop(sender.send(copy));
         }

@@ -317,9 +317,7 @@ pub(crate) fn is_broken(error: &opendal::Error) -> bool {
 /// Converts an opendal error to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
 pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> BackendError {
     if let Some(cause) = causes(&error).find_map(|cause| cause.downcast_ref::<BackendError>()) {
-        let explained =
-            BackendError::new(cause.kind, format!("cannot {action} {location}: {cause}"));
-        return BackendError { retry_after_ms: cause.retry_after_ms, ..explained };
+        return cause.duplicate().after(&format!("cannot {action} {location}"));
     }
     let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
         let reported = match &failure.what {

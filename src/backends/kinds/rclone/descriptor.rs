@@ -103,9 +103,8 @@ impl BackendConfig for RcloneSettings {
         let (fs, writable) = (self.fs(), !context.options.read_only);
         let connect = move || Remote::connect(launcher, fs, writable);
         let remote = client::block_on_open(&location, context.deadline, connect);
-        let remote = Arc::new(remote.map_err(|error| {
-            BackendError::new(error.kind, format!("cannot open {location}: {error}"))
-        })?);
+        let remote =
+            Arc::new(remote.map_err(|error| error.after(&format!("cannot open {location}")))?);
         let durable = self.durable || remote.is_hosted();
         if !durable && context.create {
             let message = format!(

@@ -20,7 +20,7 @@ use super::commit::Waiting;
 use super::encoded::decoder::{EncodedPack, Tables};
 use super::encoded::encoding::Encoding;
 use super::format::PackFormat;
-use super::head::{ENCRYPTED, Head, LISTS_MAX, Positions, dead_name, encode_dead};
+use super::head::{Head, LISTS_MAX, Positions, dead_name, encode_dead};
 use super::index::{BlockLocation, Index};
 use super::label::{BLOCK_MAX, Sealed};
 use super::leaf_packs::LeafPacks;
@@ -167,10 +167,6 @@ impl PackBackend {
     /// Returns the error for a damaged head or dead list. It is `Unavailable`, because without them
     /// the state of every block is unknown.
     pub(super) fn damaged(&self, what: &str, why: &str) -> BackendError {
-        if why == ENCRYPTED {
-            let message = format!("{} is encrypted; add encrypt=1 to its URL", self.location());
-            return BackendError::new(ErrorKind::Unavailable, message);
-        }
         let message = format!(
             "{what} in {} is damaged: {why}; it will be read again; if the error persists, \
              restore it from a backup of the backend (docs: backends, `packs/head`)",

@@ -19,28 +19,7 @@ use crate::types::error::failed;
 /// A queued put and the channel for its result.
 pub(super) struct Waiting {
     blocks: Vec<Block>,
-    done: oneshot::Sender<Result<(), Shared>>,
-}
-
-/// A cloneable error, delivered to every put in a failed batch.
-#[derive(Debug, Clone)]
-struct Shared {
-    kind: ErrorKind,
-    message: String,
-    retry_after_ms: Option<u64>,
-}
-
-impl Shared {
-    fn of(error: &BackendError) -> Self {
-        let message = error.message.clone();
-        Self { kind: error.kind, message, retry_after_ms: error.retry_after_ms }
-    }
-
-    fn into_error(self) -> BackendError {
-        let mut error = BackendError::new(self.kind, self.message);
-        error.retry_after_ms = self.retry_after_ms;
-        error
-    }
+    done: oneshot::Sender<Result<(), BackendError>>,
 }
 
 impl PackBackend {
@@ -76,7 +55,7 @@ impl PackBackend {
             let turn = tokio::select! {
                 biased;
                 response = &mut reported => match response {
-                    Ok(response) => return response.map_err(Shared::into_error),
+                    Ok(response) => return response,
                     // The caller writing this batch was cancelled, so queue the blocks again.
                     Err(_) => continue,
                 },
@@ -88,7 +67,7 @@ impl PackBackend {
             }
             drop(turn);
             if let Ok(response) = reported.await {
-                return response.map_err(Shared::into_error);
+                return response;
             }
         }
     }
@@ -119,10 +98,10 @@ impl PackBackend {
         let mut seen = HashSet::new();
         let all = batch.iter().flat_map(|one| &one.blocks);
         let blocks: Vec<Block> = all.filter(|block| seen.insert(block.cid)).cloned().collect();
-        let response = self.store(&blocks).await.map_err(|error| Shared::of(&error));
+        let response = self.store(&blocks).await;
         for one in batch {
             // Sending fails only if the caller was cancelled.
-            drop(one.done.send(response.clone()));
+            drop(one.done.send(response.as_ref().copied().map_err(BackendError::duplicate)));
         }
     }
 

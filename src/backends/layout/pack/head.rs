@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::name::{is_index, now};
 use crate::types::cid;
-use crate::types::error::{Result, damaged};
+use crate::types::error::{Result, damaged, usage};
 
 /// Seconds for which retired packs are kept, for readers with a stale index.
 pub(super) const READER_GRACE_S: i64 = 3600;
@@ -26,8 +26,6 @@ pub(super) const HEAD_MAX: usize = 256 << 20;
 pub(super) const RETIRED_MAX: usize = 20_000;
 /// Number of dead lists at which they are merged into one.
 pub(super) const LISTS_MAX: usize = 64;
-/// The error for the head of an encrypted backend.
-pub(super) const ENCRYPTED: &str = "it is encrypted";
 /// First and last lines of a dead list.
 const TITLE: &str = "cairn dead 1";
 const END: &str = "end";
@@ -109,7 +107,7 @@ impl Head {
     /// Parses a head and verifies its checksum.
     ///
     /// # Errors
-    /// Fails if the head is damaged or has an unknown format version.
+    /// `Usage` if the head is encrypted; `Damaged` if it is damaged or has an unknown format.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let text = std::str::from_utf8(bytes).map_err(damaged)?;
         let (text, digest) = text.split_once('\n').ok_or_else(|| damaged("it is truncated"))?;
@@ -120,7 +118,7 @@ impl Head {
         let value: serde_json::Value = serde_json::from_str(text).map_err(damaged)?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
         if value.get("encrypted").is_some() {
-            return Err(damaged(ENCRYPTED));
+            return Err(usage("it is encrypted"));
         }
         if format != u64::from(FORMAT) {
             return Err(damaged(format!(

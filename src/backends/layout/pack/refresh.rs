@@ -16,7 +16,7 @@ use super::label::{BLOCKS_MAX, Label, Read};
 use super::name::{before, is_encoded, is_pack};
 use super::store::HeadState;
 use crate::backends::backend::Backend;
-use crate::backends::error::{ErrorKind, Result};
+use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::runtime::progress;
 use crate::types::error::{ErrorCode, damaged};
 
@@ -66,8 +66,14 @@ impl PackBackend {
                     return Err(self.damaged(HEAD, "it is too long"));
                 }
                 HeadState::Is(bytes, tag) => {
-                    let head = Head::decode(&bytes);
-                    (head.map_err(|why| self.damaged(HEAD, &why.to_string()))?, Some(tag))
+                    let head = Head::decode(&bytes).map_err(|why| match why.code {
+                        ErrorCode::Usage => BackendError::new(
+                            ErrorKind::Unavailable,
+                            format!("{} is encrypted; add encrypt=1 to its URL", self.location()),
+                        ),
+                        _ => self.damaged(HEAD, why.problem()),
+                    });
+                    (head?, Some(tag))
                 }
             };
             let is_last = attempt == ATTEMPTS_MAX;

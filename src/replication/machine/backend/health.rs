@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::read_stats::{Doubt, Misled, Speed, Trust};
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::{BackendError, Condition, ErrorKind};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::BackendState;
 use crate::replication::machine::time::{plus, since};
@@ -66,6 +66,8 @@ pub struct Health {
     pub latencies: [u64; BUCKETS],
     /// Error counts by kind since startup.
     pub errors: BTreeMap<ErrorKind, u64>,
+    /// The source of `last_error`, while that is set.
+    condition: Option<Condition>,
     failures: u32,
     /// The time of the first of these failures.
     failing_since: Timestamp,
@@ -116,6 +118,7 @@ impl Health {
             trusted_since: record.trusted_since,
             newest_proof: record.trusted_since,
             last_error: String::new(),
+            condition: None,
             latency: Duration::ZERO,
             speed: Speed::default(),
             doubt: Doubt::default(),
@@ -193,13 +196,22 @@ impl Health {
         }
     }
 
+    fn note_error(&mut self, error: &BackendError) {
+        self.last_error.clone_from(&error.message);
+        self.condition = error.source_as().copied();
+    }
+
+    pub(crate) fn lacks_key(&self) -> bool {
+        !self.last_error.is_empty() && self.condition == Some(Condition::MissingKey)
+    }
+
     /// Records a failed request. Errors that do not reflect on the backend's health, such as a
     /// missing block or an invalid request, do not change its state.
     pub fn failed(&mut self, error: &BackendError, now: Timestamp) -> Option<HealthChange> {
         *self.errors.entry(error.kind).or_default() += 1;
         let before = self.state;
         if before == BackendState::Down {
-            self.last_error.clone_from(&error.message);
+            self.note_error(error);
             let answers = match error.kind {
                 // The backend responded, so its data is readable.
                 ErrorKind::ReadOnly | ErrorKind::Denied => BackendState::ReadOnly,
@@ -210,7 +222,7 @@ impl Health {
                 }
             };
             let change = self.reached(answers, now);
-            self.last_error.clone_from(&error.message);
+            self.note_error(error);
             return change;
         }
         let after = match error.kind {
@@ -231,7 +243,7 @@ impl Health {
             }
         };
         self.answers = 0;
-        self.last_error.clone_from(&error.message);
+        self.note_error(error);
         self.state = after;
         if after == BackendState::Down {
             let soon = since(self.last_down, now) < FLAP_WINDOW;

@@ -114,6 +114,8 @@ fn lost_keyring_is_fetched_again_and_never_replaced() {
     fs::remove_dir_all(volume.dir.join("keys")).unwrap();
     let mount = volume.mount();
     assert!(volume.cairn(&["backend", "ls"]).ok().stdout.contains("cairn key unlock"));
+    let status = volume.status();
+    assert!(status["next_step"].as_str().unwrap().contains("lacks a key of \"b\""), "{status}");
     volume.cairn(&["key", "add", "--recovery"]).fails(2, &["cairn key unlock"]);
     volume.cairn(&["key", "unlock", "--identity", IDENTITY]).ok();
     volume.cairn(&["backend", "recover", "b", "--wait"]).ok();
