@@ -14,9 +14,8 @@ use crate::replication::EventFiles;
 use crate::store::IndexChange;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::OpenOptions;
-use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
-use crate::volume::{CreateOptions, VolumeMode};
+use crate::volume::{CreateOptions, Volume, VolumeMode};
 
 struct World {
     dir: tempfile::TempDir,

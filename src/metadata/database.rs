@@ -17,7 +17,7 @@ use super::catalog::coverage::{Coverage, TrustedSince};
 use super::catalog::policy_set::KeepStrictest;
 use super::catalog::stats::{Stats, StatsDelta};
 use super::engine::scan::Scan;
-use super::engine::traits::{Commit, Engine, Transaction};
+use super::engine::traits::{Commit, Engine, Reader, Transaction};
 use super::error::{MetadataError, Result};
 use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
@@ -194,12 +194,20 @@ impl Database {
         self.commits.fetch_add(1, Ordering::Release);
     }
 
-    pub fn engine(&self) -> &Arc<dyn Engine> {
+    pub fn persist(&self) -> Result<()> {
+        self.engine.persist()
+    }
+
+    pub(super) fn snapshot(&self) -> Result<Box<dyn Reader + '_>> {
+        self.engine.snapshot()
+    }
+
+    pub(super) fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
     }
 
     /// Reads a committed row.
-    pub fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>> {
+    pub(super) fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>> {
         read_row(self.engine.as_ref(), key)
     }
 
@@ -248,11 +256,7 @@ impl Database {
         if let Some(directory) = changes.charges.stale {
             return Err(detached_directory_error(directory));
         }
-        match self.commit(commit_state, begun, &changes)? {
-            Commit::Done => Ok(value),
-            // Another writer changed these rows directly in the engine.
-            Commit::Conflict => Err(MetadataError::Contended),
-        }
+        self.commit(commit_state, begun, &changes)?.require().map(|()| value)
     }
 
     /// Inserts many rows, with no other writer of the same rows. The counters follow separately,
@@ -260,9 +264,7 @@ impl Database {
     pub(super) fn run_bulk(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<()>) -> Result<()> {
         let mut begun = self.begin_bulk()?;
         let ((), changes) = self.attempt(&mut begun, &mut body)?;
-        if begun.inner.commit()? == Commit::Conflict {
-            return Err(MetadataError::Contended);
-        }
+        begun.inner.commit()?.require()?;
         self.run(|tx| {
             tx.delta.clone_from(&changes.delta);
             Ok(())
@@ -382,9 +384,7 @@ impl Database {
             }
             let mut inner = self.engine.begin()?;
             inner.put(keys::NEXT_INO, &encode(&end));
-            if inner.commit()? == Commit::Conflict {
-                return Err(MetadataError::Contended);
-            }
+            inner.commit()?.require()?;
             *numbers = numbers.end..end;
         }
         let number = numbers.start;

@@ -19,20 +19,18 @@ use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, ChangedBackend, EjectBackend, ImportBackend,
     RemoveBackend, RemovedBackend, SetBackend,
 };
-use crate::replication::BackendNote;
 use crate::replication::loss::Harm;
 use crate::replication::machine::{Member, Standing};
-use crate::replication::{BlockSource, block_of_folder};
+use crate::replication::{BackendNote, BlockSource, block_of_folder};
 use crate::types::error::{Error, Result, busy, failed, not_found, usage};
 use crate::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
-use crate::volume::VolumeMode;
 use crate::volume::backend::membership::{Membership, clear_backend_records};
 use crate::volume::backend::{aliases, connect};
 use crate::volume::lookup::known_backend;
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::startup::StartOptions;
 use crate::volume::workers::recovery::RecoveryWorker;
-use crate::volume::{Volume, record_event};
+use crate::volume::{Volume, VolumeMode, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<AddBackend>(),

@@ -18,12 +18,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::address::Address;
-use super::client;
-use super::error;
 use super::error::ErrorHints;
-use super::multipart;
 use super::multipart::ChunkedBody;
 use super::send_queues::SendQueues;
+use super::{client, error, multipart};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::pacing::{admit_download, admit_request};
 use crate::runtime::SecretSource;

@@ -1,8 +1,7 @@
 //! Builds the request body for `dag/import`: a `CARv1` in a multipart form, without copying block
 //! data.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 

@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::files::cid_line;
-use super::files::failure;
+use super::files::{cid_line, failure};
 use crate::archive::import_warning;
 use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
 use crate::cli::client::Target;

@@ -1,7 +1,6 @@
 //! `cairn recover`, and the warning before a new volume is created where one could be recovered.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Serialize;
@@ -18,8 +17,9 @@ use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::replication::{NamedFiles, Unreadable, Unsent};
 use crate::types::error::{Error, ErrorCode, Result, damaged, failed};
-use crate::types::{BackendId, ByteSize, counted, grouped, printable, readable_url};
-use crate::types::{Suggestion, VolumeId};
+use crate::types::{
+    BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
+};
 use crate::volume::RecoverOptions;
 use crate::volume::recovery::{Recovery, existing_volumes};
 use crate::volume::startup::Intent;

@@ -16,10 +16,9 @@ use crate::protocol::operations::conflict::{CompareConflict, Difference};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass};
 use crate::runtime::Shutdown;
 use crate::types::error::{ErrorCode, Failure, Result};
-use crate::volume::Volume;
 use crate::volume::backend::connect::parse_backends;
 use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::{CreateOptions, RecoverOptions, VolumeMode};
+use crate::volume::{CreateOptions, RecoverOptions, Volume, VolumeMode};
 
 /// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.
 const POLICIES: [&str; 2] = [

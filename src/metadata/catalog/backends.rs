@@ -57,7 +57,7 @@ component! {
 
 impl BackendRows {
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>> {
-        let rows = self.db.engine().snapshot()?.below(&[keys::BACKEND])?;
+        let rows = self.db.snapshot()?.below(&[keys::BACKEND])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
             let id = id.ok_or_else(|| damaged(key, "the key has no backend ID"))?;
@@ -122,7 +122,7 @@ impl BackendRows {
     }
 
     pub fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError> {
-        let rows = self.db.engine().snapshot()?.below(&[keys::MOVE])?;
+        let rows = self.db.snapshot()?.below(&[keys::MOVE])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;

@@ -102,11 +102,11 @@ impl Catalog {
         after: Option<&Cid>,
         limit: usize,
     ) -> Result<Vec<(Cid, ContentRecord)>> {
-        cid_page(self.db.engine().snapshot()?.as_ref(), keys::CONTENT, after, limit)
+        cid_page(self.db.snapshot()?.as_ref(), keys::CONTENT, after, limit)
     }
 
     pub fn queue_page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, QueueRecord)>> {
-        cid_page(self.db.engine().snapshot()?.as_ref(), keys::QUEUE, after, limit)
+        cid_page(self.db.snapshot()?.as_ref(), keys::QUEUE, after, limit)
     }
 
     /// Updates the replicas, pin state, limits and queue rows of `roots`, many per transaction.
@@ -148,14 +148,10 @@ impl Catalog {
         &self,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.db.engine().snapshot()?.try_scan(
-            &[keys::CONTENT],
-            &[keys::CONTENT + 1],
-            |key, value| {
-                let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
-                Ok(visit(&cid, &decode(key, value)?))
-            },
-        )
+        self.db.snapshot()?.try_scan(&[keys::CONTENT], &[keys::CONTENT + 1], |key, value| {
+            let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
+            Ok(visit(&cid, &decode(key, value)?))
+        })
     }
 
     /// Drops the local replica of each of `roots` that is unreferenced when the transaction reads

@@ -5,8 +5,7 @@
 //! holders. Every commit updates it in memory. It is saved at a clean shutdown and recounted
 //! after a crash, so it adds no write to a transaction.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 

@@ -92,7 +92,7 @@ impl Holdings {
     }
 
     fn count_coverage(&self) -> Result<Coverage> {
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut coverage = Coverage::default();
         snapshot.each(&[keys::CONTENT], |key, value| {

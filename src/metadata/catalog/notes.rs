@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::metadata::database::Database;
 use crate::metadata::error::Result;
 use crate::metadata::keys;
-use crate::metadata::records::{Stored, damaged, decode, encode};
+use crate::metadata::records::{Stored, damaged, encode};
 use crate::types::BackendId;
 use crate::types::macros::component;
 
@@ -121,8 +121,7 @@ impl Notes {
     }
 
     fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.db.engine().get(key)?;
-        value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
+        Ok(self.db.row::<NoteRecord>(key)?.map(|note| note.json))
     }
 
     pub fn store_alarms(&self, json: &[u8]) -> Result<()> {

@@ -311,7 +311,7 @@ impl PinIndexes {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
-        let page = self.db.engine().snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
+        let page = self.db.snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
         let named = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
             None => Err(damaged(&key, "invalid content ID")),
@@ -331,7 +331,7 @@ impl PinIndexes {
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage> {
         let mut page = PinPage::default();
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let reader = snapshot.as_ref();
         let mut last: Option<Vec<u8>> = None;
         let mut examine = |page: &mut PinPage, key: &[u8], value: &[u8]| {
@@ -374,7 +374,7 @@ impl PinIndexes {
     /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
     /// counts by state. An interrupted build restarts from the beginning.
     pub fn build_pin_indexes(&self) -> Result<StatsDelta> {
-        let since = backends::trusted_since(self.db.engine().snapshot()?.as_ref())?;
+        let since = backends::trusted_since(self.db.snapshot()?.as_ref())?;
         let pins = self.db.stats().pins;
         tracing::info!(pins, "upgrading an older volume: building the pin indexes");
         for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
@@ -382,7 +382,7 @@ impl PinIndexes {
             // changed content records since.
             let mut start = vec![table];
             loop {
-                let page = self.db.engine().snapshot()?.key_page(&start, &[table + 1], PAGE)?;
+                let page = self.db.snapshot()?.key_page(&start, &[table + 1], PAGE)?;
                 let Some(last) = page.last() else { break };
                 self.db.run(|tx| {
                     page.iter().for_each(|key| tx.inner.delete(key));
@@ -394,7 +394,7 @@ impl PinIndexes {
         let mut start = vec![keys::CONTENT];
         let mut counted = StatsDelta::default();
         loop {
-            let page = self.db.engine().snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
+            let page = self.db.snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
             let Some(last) = page.last() else { return Ok(counted) };
             let records = self.db.run(|tx| {
                 let mut records = Vec::new();

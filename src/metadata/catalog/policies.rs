@@ -32,7 +32,7 @@ component! {
 
 impl PolicyRows {
     fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.db.engine().snapshot()?.below(&[table])
+        self.db.snapshot()?.below(&[table])
     }
 
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>> {
@@ -91,8 +91,7 @@ impl PolicyRows {
     }
 
     pub fn noted_policies(&self) -> Result<Option<u64>> {
-        let row = self.db.engine().get(keys::POLICIES)?;
-        row.map(|value| decode(keys::POLICIES, &value)).transpose()
+        self.db.row(keys::POLICIES)
     }
 
     /// Records that the configured policies identified by `mark` have been applied to all pins.
@@ -120,7 +119,7 @@ impl PolicyRows {
         &self,
         visit: &mut dyn FnMut(Ino, &InodeRecord) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.db.engine().snapshot()?.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
+        self.db.snapshot()?.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
             Ok(visit(Ino(keys::number_in(key).unwrap_or_default()), &decode(key, value)?))
         })
     }

@@ -86,7 +86,7 @@ impl StagedRows {
     /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
     /// the leaf has no row, and `None` if there is no staged record.
     pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>> {
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         if snapshot.get(&keys::number(keys::STAGED, ino.0))?.is_none() {
             return Ok(None);
         }
@@ -95,7 +95,7 @@ impl StagedRows {
 
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>> {
         let mut found = Vec::new();
-        self.db.engine().snapshot()?.each(&[keys::STAGED], |key, value| {
+        self.db.snapshot()?.each(&[keys::STAGED], |key, value| {
             if keys::second_number_in(key) == Some(leaf) {
                 found.push((leaf, value.to_vec()));
             }
@@ -105,7 +105,7 @@ impl StagedRows {
 
     pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>> {
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
-        self.db.engine().snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
+        self.db.snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
             let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
             match (keys::second_number_in(key), records.last_mut()) {
                 (Some(leaf), Some((last, record))) if *last == ino => {

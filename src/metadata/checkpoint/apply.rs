@@ -20,7 +20,6 @@ use crate::metadata::catalog::pins::index_pin;
 use crate::metadata::database::{Database, OpenTransaction, SideEffects, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::journal::chain::Chain;
@@ -90,9 +89,7 @@ impl PreparedUpdate<'_> {
     /// `Contended` if one of its rows has changed since it was prepared.
     pub fn commit(self) -> Result<()> {
         let Self { updater, begun, effects, changes_points } = self;
-        if updater.db.commit(&mut updater.db.lock(), begun, &effects)? != Commit::Done {
-            return Err(MetadataError::Contended);
-        }
+        updater.db.commit(&mut updater.db.lock(), begun, &effects)?.require()?;
         if changes_points { updater.points.load() } else { Ok(()) }
     }
 }
@@ -376,7 +373,7 @@ impl TreeUpdater {
         let mut start = vec![keys::PARENT];
         loop {
             let mut page =
-                self.db.engine().snapshot()?.key_page(&start, &[keys::PARENT + 1], DELETE_PAGE)?;
+                self.db.snapshot()?.key_page(&start, &[keys::PARENT + 1], DELETE_PAGE)?;
             self.db.run(|tx| {
                 page.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())

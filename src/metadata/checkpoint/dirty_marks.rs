@@ -161,7 +161,7 @@ impl DirtyMarks {
                 kinds.push(kind);
             }
         }
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let mut proceed = true;
         for kind in kinds {
             let start =
@@ -225,7 +225,7 @@ impl DirtyMarks {
                 rows: 0,
                 journal: self.db.journal().snapshot(),
             };
-            (self.db.engine().snapshot()?, token)
+            (self.db.snapshot()?, token)
         };
         let mut rows = 0;
         let mut count = |change| {
@@ -241,7 +241,7 @@ impl DirtyMarks {
             scan_in_batches(self.db.engine().as_ref(), &tables, &mut |key, value| {
                 change_of(key, Some(value))?.map_or(Ok(()), &mut count)
             })?;
-            snapshot = self.db.engine().snapshot()?;
+            snapshot = self.db.snapshot()?;
         }
         let reader = snapshot.as_ref();
         crate::metadata::events::unsealed::between(
@@ -252,7 +252,7 @@ impl DirtyMarks {
         )?;
         token.rows = rows;
         drop(snapshot);
-        self.db.engine().persist()?;
+        self.db.persist()?;
         Ok(token)
     }
 
@@ -292,7 +292,7 @@ impl DirtyMarks {
 
     fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<()> {
         loop {
-            let mut page = self.db.engine().snapshot()?.key_page(&start, end, PAGE)?;
+            let mut page = self.db.snapshot()?.key_page(&start, end, PAGE)?;
             // Marks of past epochs are never written again, so these deletions cannot conflict.
             self.db.run(|tx| {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
@@ -312,7 +312,7 @@ impl DirtyMarks {
 
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool> {
         let events = self.events.event_numbers().end > token.events;
-        Ok(events || next_epoch(self.db.engine().snapshot()?.as_ref(), token.epoch)?.is_some())
+        Ok(events || next_epoch(self.db.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
@@ -320,7 +320,7 @@ impl DirtyMarks {
     /// do not count.
     pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool> {
         let taken = self.taken.lock().epoch;
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         for epoch in epochs(snapshot.as_ref(), taken)? {
             if until.is_some_and(|token| epoch >= token.epoch) {
                 break;
@@ -340,7 +340,7 @@ impl DirtyMarks {
         let taken = self.taken.lock().epoch;
         let mut count = 0;
         let start = keys::number(keys::MARK, taken);
-        self.db.engine().snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
+        self.db.snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
             count += 1;
             ControlFlow::Continue(())
         })?;

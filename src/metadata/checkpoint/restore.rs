@@ -119,7 +119,7 @@ impl Loader {
     pub(super) fn count_links(&self) -> Result<()> {
         let mut start = vec![keys::DENTRY];
         loop {
-            let mut page = self.db.engine().snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
+            let mut page = self.db.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
             self.db.run(|tx| {
                 for (key, value) in &page {
                     let dentry: DentryRecord = decode(key, value)?;

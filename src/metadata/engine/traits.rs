@@ -136,3 +136,10 @@ pub fn transact<T>(
     }
     Err(MetadataError::Contended)
 }
+
+impl Commit {
+    /// Fails on a conflict, for a transaction that can have no concurrent writer of its rows.
+    pub(crate) fn require(self) -> Result<()> {
+        if self == Self::Done { Ok(()) } else { Err(MetadataError::Contended) }
+    }
+}

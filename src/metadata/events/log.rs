@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::file::EventFile;
-use super::file::{self, Summary};
+use super::file::{self, EventFile, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::open::Namespace;

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use super::record::EventRecord;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::{Commit, Reader};
-use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
 
@@ -68,7 +68,7 @@ impl EventRows {
         let mut next = taken.max(sealed);
         let mut rows = 0;
         let start = keys::number(keys::EVENT, sealed);
-        db.engine().snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
+        db.snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
             next = keys::number_in(key).map_or(next, |number| next.max(number.saturating_add(1)));
             rows += 1;
             ControlFlow::Continue(())
@@ -97,24 +97,20 @@ impl EventRows {
         }
         let rows = numbers.rows + events.len() as u64;
         let excess = rows.saturating_sub(MAX_UNSEALED).min(numbers.rows);
-        let dropped = oldest(self.db.engine().snapshot()?.as_ref(), numbers.sealed, excess)?;
+        let dropped = oldest(self.db.snapshot()?.as_ref(), numbers.sealed, excess)?;
         dropped.iter().for_each(|key| inner.delete(key));
         let mut sealed = numbers.sealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
             sealed = last.saturating_add(1);
             inner.put(keys::EVENTS_SEALED, &encode(&sealed));
         }
-        match inner.commit()? {
-            Commit::Done => {
-                let dropped = dropped.len() as u64;
-                numbers.next = next;
-                numbers.sealed = sealed;
-                numbers.rows = rows - dropped;
-                self.db.count_commit();
-                Ok(dropped)
-            }
-            Commit::Conflict => Err(MetadataError::Contended),
-        }
+        inner.commit()?.require()?;
+        let dropped = dropped.len() as u64;
+        numbers.next = next;
+        numbers.sealed = sealed;
+        numbers.rows = rows - dropped;
+        self.db.count_commit();
+        Ok(dropped)
     }
 
     pub fn event_numbers(&self) -> Range<u64> {
@@ -131,7 +127,7 @@ impl EventRows {
         from: u64,
         visit: &mut dyn FnMut(u64, EventRecord) -> ControlFlow<()>,
     ) -> Result<()> {
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let sealed = self.event_numbers().start;
         let start = keys::number(keys::EVENT, from.max(sealed));
         snapshot.try_scan(&start, &[keys::EVENT + 1], |key, value| {
@@ -149,7 +145,7 @@ impl EventRows {
             start
         };
         let [first, last] = [start, end].map(|number| keys::number(keys::EVENT, number));
-        let page = self.db.engine().snapshot()?.key_page(&first, &last, usize::MAX)?;
+        let page = self.db.snapshot()?.key_page(&first, &last, usize::MAX)?;
         for keys in page.chunks(PAGE as usize) {
             self.db.run(|tx: &mut Tx<'_>| {
                 keys.iter().for_each(|key| tx.inner.delete(key));

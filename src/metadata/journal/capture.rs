@@ -8,7 +8,6 @@ use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
 use crate::metadata::checkpoint::dirty_marks::change_of;
 use crate::metadata::checkpoint::json_rows::encode_row;
 use crate::metadata::database::Database;
-use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::records::encode;
 use crate::types::WriterId;
@@ -80,11 +79,9 @@ impl RecordSource {
         let mut tx = self.db.engine().begin()?;
         tx.put(&Note::LastRecord.key(), &note);
         tx.put(&Note::Covered.key(), &note);
-        if tx.commit()? == Commit::Conflict {
-            return Err(MetadataError::Contended);
-        }
+        tx.commit()?.require()?;
         journal.note_covered();
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         drop((journal, commit_state));
         for key in &keys {
             if let Some(change) = change_of(key, snapshot.get(key)?.as_deref())? {

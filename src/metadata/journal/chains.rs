@@ -32,7 +32,7 @@ component! {
 impl Chains {
     pub fn open_journal(&self) -> Result<()> {
         let mut rows = Vec::new();
-        self.db.engine().snapshot()?.each(CHAINS, |key, value| {
+        self.db.snapshot()?.each(CHAINS, |key, value| {
             rows.extend(
                 Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
             );

@@ -75,7 +75,7 @@ impl Tree {
         if ino.is_in_restore_points() {
             return self.views.read_browsed_directory(ino, after, limit);
         }
-        page(self.db.engine().snapshot()?.as_ref(), ino, after, limit)
+        page(self.db.snapshot()?.as_ref(), ino, after, limit)
     }
 
     pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>> {
@@ -85,7 +85,7 @@ impl Tree {
         }
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = vec![];
-        self.db.engine().snapshot()?.each(&prefix, |key, _| {
+        self.db.snapshot()?.each(&prefix, |key, _| {
             parents.extend(keys::second_number_in(key).map(Ino));
         })?;
         Ok(parents)
@@ -103,7 +103,7 @@ impl Tree {
         if ino.is_in_restore_points() {
             return Ok(None);
         }
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let mut at = ino;
         let mut parts = Vec::new();
         let mut left = names;
@@ -252,7 +252,7 @@ impl Tree {
 
     pub fn orphans(&self) -> Result<Vec<Ino>> {
         let mut orphans = Vec::new();
-        self.db.engine().snapshot()?.each(&[keys::ORPHAN], |key, _| {
+        self.db.snapshot()?.each(&[keys::ORPHAN], |key, _| {
             orphans.extend(keys::number_in(key).map(Ino));
         })?;
         Ok(orphans)

@@ -231,13 +231,7 @@ impl Entries {
     /// Like [`Self::create`], with a number from [`Database::next_ino`].
     pub fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.db.run(|tx| {
-            let mut directory = tx.directory(parent)?;
-            if directory.nlink == 0 {
-                return Err(MetadataError::NotFound);
-            }
-            if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
-                return Err(MetadataError::Exists);
-            }
+            let mut directory = directory_without(tx, parent, name)?;
             let is_directory = node.kind == FileKind::Directory;
             if is_directory && directory.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(parent));
@@ -271,13 +265,7 @@ impl Entries {
             if inode.kind == FileKind::Directory {
                 return Err(MetadataError::NotPermitted("cannot hard-link a directory"));
             }
-            let mut directory = tx.directory(parent)?;
-            if directory.nlink == 0 {
-                return Err(MetadataError::NotFound);
-            }
-            if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
-                return Err(MetadataError::Exists);
-            }
+            let mut directory = directory_without(tx, parent, name)?;
             flags_of(tx, parent, &directory)?.permit_addition()?;
             flags_of(tx, ino, &inode)?.permit_change()?;
             if inode.nlink >= MAX_LINKS {
@@ -409,4 +397,16 @@ impl Entries {
             charge_move(tx, ino, &inode, chain, true)
         })
     }
+}
+
+/// Returns a directory in which `name` can be created.
+pub(super) fn directory_without(tx: &Tx<'_>, parent: Ino, name: &Name) -> Result<InodeRecord> {
+    let directory = tx.directory(parent)?;
+    if directory.nlink == 0 {
+        return Err(MetadataError::NotFound);
+    }
+    if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
+        return Err(MetadataError::Exists);
+    }
+    Ok(directory)
 }

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::directory::Tree;
-use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
+use super::entries::{NewNode, dentry_key, directory_without, new_inode, order_key, remove_entry};
 use super::flags::flags_of;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::tree_copy::{
@@ -242,13 +242,7 @@ impl SnapshotTrees {
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts)> {
         let cookie = self.db.run(|tx| {
-            let mut directory = tx.directory(parent)?;
-            if directory.nlink == 0 {
-                return Err(MetadataError::NotFound);
-            }
-            if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
-                return Err(MetadataError::Exists);
-            }
+            let mut directory = directory_without(tx, parent, name)?;
             flags_of(tx, parent, &directory)?.permit_addition()?;
             let cookie = directory.next_cookie.max(FIRST_COOKIE);
             directory.next_cookie = cookie + 1;
@@ -330,7 +324,7 @@ impl SnapshotTrees {
         let mut start = first(snapshot);
         let end = first(snapshot + 1);
         loop {
-            let mut page = self.db.engine().snapshot()?.page(&start, &end, PAGE)?;
+            let mut page = self.db.snapshot()?.page(&start, &end, PAGE)?;
             self.db.run(|tx| {
                 for (key, value) in &page {
                     // A damaged inode row leaks its content reference, which `check` recounts.

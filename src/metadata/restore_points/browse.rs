@@ -138,12 +138,12 @@ component! {
 impl Views {
     /// Returns the tree as it is now.
     pub fn now(&self) -> Result<TreeView<'_>> {
-        Ok(TreeView::new(BrowsingReader { views: self, rows: self.db.engine().snapshot()? }))
+        Ok(TreeView::new(BrowsingReader { views: self, rows: self.db.snapshot()? }))
     }
 
     /// Returns the tree at a restore point, or `NotFound` if that has been removed.
     pub fn at(&self, number: u64) -> Result<TreeView<'_>> {
-        let rows = self.db.engine().snapshot()?;
+        let rows = self.db.snapshot()?;
         // Checked afterwards: a point that still exists had all of its versions in the snapshot.
         let points = self.db.restore_points();
         if points.get(number).or(points.newest()).is_none_or(|point| point.number != number) {
@@ -154,7 +154,7 @@ impl Views {
 
     /// Returns a snapshot in which the rows of `ino` can be read.
     pub fn snapshot_with(&self, ino: Ino) -> Result<Box<dyn Reader + '_>> {
-        let rows = self.db.engine().snapshot()?;
+        let rows = self.db.snapshot()?;
         Ok(if ino.is_in_restore_points() {
             Box::new(BrowsingReader { views: self, rows })
         } else {

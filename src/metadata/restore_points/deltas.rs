@@ -116,7 +116,7 @@ impl DeltaRows {
     }
 
     pub fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>> {
-        load_deltas(self.db.engine().snapshot()?.as_ref())
+        load_deltas(self.db.snapshot()?.as_ref())
     }
 
     /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
@@ -223,7 +223,7 @@ impl DeltaRows {
                 next = delta.previous.filter(|_| is_new);
             }
         };
-        let rows = self.db.engine().snapshot()?;
+        let rows = self.db.snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
             let seeing = points.seeing(key, predecessor.advance(key));
             if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {

@@ -117,7 +117,7 @@ impl Versions {
         let mut start = VERSIONS.to_vec();
         let mut predecessor = Predecessor::default();
         while !is_cancelled() {
-            let page = self.db.engine().snapshot()?.page(&start, &end, PAGE)?;
+            let page = self.db.snapshot()?.page(&start, &end, PAGE)?;
             let mut unsettled = Vec::new();
             for (encoded, value) in &page {
                 let key = VersionKey::decode(encoded)?;
@@ -154,7 +154,7 @@ impl Versions {
         // The lock makes the points as old as the rows.
         let (rows, points) = {
             let _commits = self.db.lock();
-            (self.db.engine().snapshot()?, self.db.restore_points())
+            (self.db.snapshot()?, self.db.restore_points())
         };
         let mut predecessor = Predecessor::default();
         each_inode_version(rows.as_ref(), &mut |key, version| {
@@ -177,7 +177,7 @@ impl Versions {
         directory: Option<Ino>,
         visit: &mut dyn FnMut(&RestorePoint, Ino, Name) -> Result<()>,
     ) -> Result<()> {
-        let rows = self.db.engine().snapshot()?;
+        let rows = self.db.snapshot()?;
         let points = self.db.restore_points();
         let table = directory.map_or(vec![keys::DENTRY], |ino| keys::under(keys::DENTRY, ino, b""));
         let mut start = [VERSIONS, table.as_slice()].concat();

@@ -9,8 +9,7 @@ use super::super::{
 };
 use super::rows::commit;
 use super::{assert_sound, at, name, node, on_both, tree_over};
-use crate::metadata::MetadataError;
-use crate::metadata::keys;
+use crate::metadata::{MetadataError, keys};
 use crate::runtime::test_seed;
 use crate::types::{Cid, FileKind, Ino, cid};
 

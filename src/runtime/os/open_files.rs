@@ -3,10 +3,9 @@
 //! Only the processes that this user may inspect are seen, and they come and go during the scan, so
 //! an entry that cannot be read is skipped.
 
-use std::fmt;
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
 use crate::types::printable;
 

@@ -203,7 +203,7 @@ impl PointMaker {
         };
         state.writes = writes;
         self.invalidate_listings();
-        self.db.engine().persist()?;
+        self.db.persist()?;
         Ok(point)
     }
 

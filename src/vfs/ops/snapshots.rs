@@ -58,7 +58,7 @@ impl Snapshots {
         self.replicator.submit(&roots);
         self.snapshots_changed();
         let made = made?;
-        self.db.engine().persist()?;
+        self.db.persist()?;
         Ok(made)
     }
 
@@ -74,7 +74,7 @@ impl Snapshots {
         self.directory_cids.remove_matching(in_snapshot);
         self.snapshots_changed();
         removed?;
-        Ok(self.db.engine().persist()?)
+        Ok(self.db.persist()?)
     }
 
     fn snapshots_changed(&self) {

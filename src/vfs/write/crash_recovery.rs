@@ -80,7 +80,7 @@ impl CrashRecovery {
             }
         }
         if !patches.is_empty() {
-            self.db.engine().persist()?;
+            self.db.persist()?;
             failpoint::reach("journal.replay.persisted");
         }
         Ok(patches.remove()?)
@@ -104,7 +104,7 @@ impl CrashRecovery {
                 {
                     self.adopt_record(ino, staged, false)?;
                 }
-                self.db.engine().persist()?;
+                self.db.persist()?;
                 self.inodes.content_changed(ino)?;
                 self.kernel.invalidate_attributes(ino);
             }
@@ -275,7 +275,7 @@ impl CrashRecovery {
             kept.extend(self.adopt_record(ino, &staged, repairable.contains(&ino))?);
         }
         if !kept.is_empty() {
-            self.db.engine().persist()?;
+            self.db.persist()?;
             failpoint::reach("vfs.adopt.persisted");
         }
         self.store.discard_staging_except(&kept)?;

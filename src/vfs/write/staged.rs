@@ -55,7 +55,7 @@ impl Flusher {
     /// # Errors
     /// Fails if the metadata cannot be flushed.
     pub fn persist(&self) -> Result<()> {
-        self.persisting(|| Ok(self.db.engine().persist()?))
+        self.persisting(|| Ok(self.db.persist()?))
     }
 
     /// Runs `persist`, which makes all metadata durable, then removes the staging files that the

@@ -3,9 +3,8 @@
 //! They can only be seen before mounting, so the result is kept in the volume directory.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 

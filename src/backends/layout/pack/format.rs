@@ -7,9 +7,8 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::label::{Contents, Label, Read, Row, Sealed};
-use super::parquet_page;
 use super::parquet_page::Page;
-use super::{car, parquet};
+use super::{car, parquet, parquet_page};
 use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, Timestamp, cid};
 

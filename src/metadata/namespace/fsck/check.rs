@@ -86,7 +86,7 @@ impl Fsck {
         let frozen: u64 = kept.map(|(_, _, note)| note.files + note.directories).sum();
         let (snapshot, stats) = {
             let commit_state = self.db.lock();
-            (self.db.engine().snapshot()?, commit_state.stats().clone())
+            (self.db.snapshot()?, commit_state.stats().clone())
         };
         let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
         let mut check = Checker {

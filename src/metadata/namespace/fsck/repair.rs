@@ -7,7 +7,6 @@ use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
@@ -120,7 +119,7 @@ impl Repairer {
             return Ok(());
         }
         let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
-        self.db.engine().snapshot()?.each(&[keys::DENTRY], |key, value| {
+        self.db.snapshot()?.each(&[keys::DENTRY], |key, value| {
             if let (Some(parent), Ok(dentry)) =
                 (keys::number_in(key), decode::<DentryRecord>(key, value))
                 && inodes.contains(&dentry.ino)
@@ -189,7 +188,7 @@ impl Repairer {
     pub fn recount(&self) -> Result<()> {
         // Hold the commit lock, so that nothing changes between counting and storing.
         let mut commit_state = self.db.lock();
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut delta = StatsDelta::default();
         let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
@@ -215,10 +214,6 @@ impl Repairer {
         let stats = Stats::default().plus(&delta).after(commit_state.stats());
         let mut inner = self.db.engine().begin()?;
         inner.put(keys::STATS, &encode(&stats));
-        match inner.commit()? {
-            Commit::Done => commit_state.reset(stats, delta.coverage),
-            Commit::Conflict => return Err(MetadataError::Contended),
-        }
-        Ok(())
+        inner.commit()?.require().map(|()| commit_state.reset(stats, delta.coverage))
     }
 }

@@ -8,7 +8,7 @@ use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_ch
 use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
 use crate::metadata::database::{CommitState, Database};
 use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::{Commit, Reader};
+use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode};
@@ -104,7 +104,7 @@ component! {
 impl QuotaManager {
     /// Loads the quotas, and recounts them if a crash interrupted a count.
     pub fn open_quotas(&self) -> Result<()> {
-        let rows = self.db.engine().snapshot()?.below(&[keys::USAGE])?;
+        let rows = self.db.snapshot()?.below(&[keys::USAGE])?;
         let mut again = false;
         let mut found: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
@@ -140,7 +140,7 @@ impl QuotaManager {
         let _one = self.db.quotas().changing.lock();
         self.db.engine().admit()?;
         let _sequenced = self.db.lock();
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let reader = snapshot.as_ref();
         let all = all_limits(reader)?;
         let counts = if all.is_empty() {
@@ -157,9 +157,7 @@ impl QuotaManager {
             inner.put(&usage_key(ino), &quota.row());
             found.insert(ino, quota);
         }
-        if inner.commit()? == Commit::Conflict {
-            return Err(MetadataError::Contended);
-        }
+        inner.commit()?.require()?;
         let mut table = self.db.quotas().table();
         let had = !table.quotas.is_empty();
         table.quotas = found;
@@ -202,7 +200,7 @@ impl QuotaManager {
             let staged = known.map_or(0, |known| known.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
             self.put_quota(&mut commit_state, ino, Some(quota), now)
-                .and_then(|()| self.db.engine().snapshot())
+                .and_then(|()| self.db.snapshot())
         };
         let counted = snapshot.and_then(|snapshot| {
             stage()?;
@@ -235,9 +233,7 @@ impl QuotaManager {
         new.counted = true;
         let mut inner = self.db.engine().begin()?;
         inner.put(&usage_key(ino), &new.row());
-        if inner.commit()? == Commit::Conflict {
-            return Err(MetadataError::Contended);
-        }
+        inner.commit()?.require()?;
         *quota = new;
         Ok(())
     }

@@ -60,7 +60,7 @@ impl QuotaMeter {
 
     /// Fails if, within one snapshot, the inode is linked below a directory that does not exist.
     fn ensure_attached(&self, ino: Ino) -> Result<()> {
-        let snapshot = self.db.engine().snapshot()?;
+        let snapshot = self.db.snapshot()?;
         let get = getter(snapshot.as_ref());
         let key = keys::inode(ino);
         let Some(row) = get(&key)? else { return Ok(()) };

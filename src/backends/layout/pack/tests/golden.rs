@@ -8,8 +8,7 @@ use uuid::Uuid;
 
 use crate::backends::layout::pack::format::PackFormat;
 use crate::backends::layout::pack::head::{Head, Positions, dead_name, decode_dead, encode_dead};
-use crate::backends::layout::pack::label::Contents;
-use crate::backends::layout::pack::label::Read;
+use crate::backends::layout::pack::label::{Contents, Read};
 use crate::backends::layout::pack::name::{is_pack, pack_name};
 use crate::types::{Block, Timestamp, cid};
 
