@@ -173,10 +173,14 @@ fn wait_until_empty(
     }
 }
 
-/// Returns the first queue error that mentions the backend, formatted as a message suffix.
+/// Returns the first queue error of a pin on the backend, formatted as a message suffix.
 fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String> {
-    let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
-    let mut errors = rows.into_iter().map(|(_, row)| row.last_error);
-    let first = errors.find(|error| error.contains(id.as_str()));
-    Ok(first.map_or_else(String::new, |error| format!(" ({error})")))
+    for (root, row) in volume.namespace.queue_page(None, 64).map_err(failed)? {
+        let record = volume.namespace.content(&root).map_err(failed)?;
+        let mut copies = record.iter().flat_map(|record| &record.copies);
+        if !row.last_error.is_empty() && copies.any(|copy| copy.backend == *id) {
+            return Ok(format!(" ({})", row.last_error));
+        }
+    }
+    Ok(String::new())
 }

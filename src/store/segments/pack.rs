@@ -342,7 +342,7 @@ impl PackWriter {
 
     /// Rejects all writes until the store is reopened. A sync failure is reported only once and may
     /// have discarded the data (the fsync findings of `PostgreSQL`, 2018).
-    fn poison(&self, error: StoreError) -> StoreError {
+    pub(super) fn poison(&self, error: StoreError) -> StoreError {
         tracing::error!(%error, "sync failed; the store rejects further writes");
         self.poisoned.store(true, Ordering::Release);
         error

@@ -138,7 +138,7 @@ impl LocalStore {
         let mut outcome = Ok(());
         for (at, error) in failed.into_inner() {
             items[at].0.poisoned = true;
-            outcome = Err(self.poison(error));
+            outcome = Err(self.packs.poison(error));
         }
         outcome?;
         if !items.is_empty() {
@@ -201,7 +201,7 @@ impl LocalStore {
         // names.
         folders.extend([self.layout.segments(), self.layout.staging()]);
         for folder in &folders {
-            self.disk.sync_dir(folder).map_err(|e| self.poison(StoreError::io(folder, e)))?;
+            self.disk.sync_dir(folder).map_err(|e| self.packs.poison(StoreError::io(folder, e)))?;
         }
         failpoint::reach("store.seal.named");
         Ok(())
@@ -233,12 +233,6 @@ impl LocalStore {
         telemetry::metrics().store_bytes_written.inc_by(bytes);
         self.note_used(bytes);
         Ok(())
-    }
-
-    fn poison(&self, error: StoreError) -> StoreError {
-        tracing::error!(%error, "sync failed; the store rejects further writes");
-        self.poisoned.store(true, Ordering::Release);
-        error
     }
 }
 

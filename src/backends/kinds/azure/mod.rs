@@ -15,7 +15,7 @@ use url::Url;
 
 use self::checksum::Md5Transport;
 use super::object::open::open_store;
-use super::object::settings::CommonSettings;
+use super::object::settings::{CommonSettings, object_store_config};
 use super::object::{Description, Store};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -191,17 +191,7 @@ impl BackendConfig for AzureSettings {
         self.container.clone()
     }
 
-    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
-    }
-
-    fn remote_host(&self) -> Option<String> {
-        (!self.common.is_loopback()).then(|| self.host())
-    }
-
-    fn delays_small_uploads(&self) -> bool {
-        self.common.packs
-    }
+    object_store_config!();
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
         let key = self.key()?;

@@ -166,3 +166,22 @@ impl CommonSettings {
         })
     }
 }
+
+/// Defines the methods of `BackendConfig` that are alike for all settings with `common`,
+/// `identity()` and `host()`.
+macro_rules! object_store_config {
+    () => {
+        fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+            other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
+        }
+
+        fn remote_host(&self) -> Option<String> {
+            (!self.common.is_loopback()).then(|| self.host())
+        }
+
+        fn delays_small_uploads(&self) -> bool {
+            self.common.packs
+        }
+    };
+}
+pub(crate) use object_store_config;

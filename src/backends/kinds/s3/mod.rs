@@ -23,7 +23,7 @@ use self::lock::{Lock, LockingTransport, ObjectLock, Renewal, Renewed};
 use self::versions::PastVersions;
 use super::object::adapter::store_of;
 use super::object::open::open_store;
-use super::object::settings::{CommonSettings, endpoint, flag, is_plain};
+use super::object::settings::{CommonSettings, endpoint, flag, is_plain, object_store_config};
 use super::object::transport::Transport;
 use super::object::{Description, Store};
 use crate::backends::backend::Backend;
@@ -462,17 +462,7 @@ impl BackendConfig for S3Settings {
         self.bucket.to_lowercase()
     }
 
-    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
-    }
-
-    fn remote_host(&self) -> Option<String> {
-        (!self.common.is_loopback()).then(|| self.host())
-    }
-
-    fn delays_small_uploads(&self) -> bool {
-        self.common.packs
-    }
+    object_store_config!();
 
     fn open(
         self: Box<Self>,

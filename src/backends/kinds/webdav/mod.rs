@@ -22,7 +22,7 @@ use url::Url;
 
 use self::service::Dav;
 use super::object::open::open_store;
-use super::object::settings::{CommonSettings, flag};
+use super::object::settings::{CommonSettings, flag, object_store_config};
 use super::object::{Description, Extension, Store, VersionTags};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -190,17 +190,7 @@ impl BackendConfig for WebdavSettings {
         self.common.prefix.rsplit('/').next().unwrap_or_default().to_lowercase()
     }
 
-    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
-    }
-
-    fn remote_host(&self) -> Option<String> {
-        (!self.common.is_loopback()).then(|| self.host())
-    }
-
-    fn delays_small_uploads(&self) -> bool {
-        self.common.packs
-    }
+    object_store_config!();
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
         if !context.options.as_is {
