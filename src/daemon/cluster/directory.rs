@@ -17,7 +17,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::etcd::{Change, Entry, Etcd, EtcdError};
+use super::etcd::{Change, Entry, Etcd};
+use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
 use crate::backends::BackendSpec;
 use crate::protocol::operations::status::cluster::ClusterRole;

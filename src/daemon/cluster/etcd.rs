@@ -1,34 +1,13 @@
 //! A client for the JSON gateway of etcd's v3 API: keys, transactions, leases and watches.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cid::multibase::Base;
-use parking_lot::Mutex;
-use reqwest::header::{AUTHORIZATION, HeaderValue};
-use reqwest::{Client, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
-use url::Url;
 
+use super::etcd_members::{EtcdError, Members, Reply};
 use super::url::ClusterUrl;
-use crate::backends::http_client::{self, TransportFailure};
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
-
-/// Timeouts of a request to one member, in the first and second round over all members. The first is
-/// short, because a lease must outlast a member that hangs.
-const TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
-/// etcd checks passwords with bcrypt.
-const AUTHENTICATE_TIMEOUT: Duration = Duration::from_secs(3);
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum EtcdError {
-    /// No member responded, or they have no quorum.
-    #[error("etcd is unreachable: {0}")]
-    Unreachable(String),
-    #[error("etcd refused the request: {0}")]
-    Refused(String),
-}
+use crate::types::error::Result;
 
 pub(super) struct Entry {
     pub key: String,
@@ -45,13 +24,26 @@ pub(super) enum Change {
     Delete(String),
 }
 
+impl Change {
+    fn key(&self) -> &str {
+        let (Self::Put(key, ..) | Self::Delete(key)) = self;
+        key
+    }
+
+    /// Returns whether `pair`, which is null for a missing key, is the result of this change.
+    fn has_led_to(&self, pair: &Value) -> bool {
+        match self {
+            Self::Put(_, value, lease) => {
+                decode(&pair["value"]) == value.to_string().as_bytes()
+                    && integer(&pair["lease"]) == *lease
+            }
+            Self::Delete(_) => pair.is_null(),
+        }
+    }
+}
+
 pub(super) struct Etcd {
-    client: Client,
-    endpoints: Vec<Url>,
-    /// Index of the member that responded last.
-    preferred: AtomicUsize,
-    credentials: Option<(String, Secret)>,
-    token: Mutex<Option<HeaderValue>>,
+    members: Members,
 }
 
 fn encode(text: impl AsRef<[u8]>) -> String {
@@ -67,6 +59,10 @@ fn integer(value: &Value) -> i64 {
     value.as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
 /// Returns the range of the keys below `folder`, which ends in a slash.
 fn range(folder: &str) -> Value {
     json!({ "key": encode(folder), "range_end": encode(format!("{}0", folder.trim_end_matches('/'))) })
@@ -76,103 +72,19 @@ impl Etcd {
     /// # Errors
     /// Fails if a certificate or the credentials cannot be read.
     pub fn new(url: &ClusterUrl) -> Result<Self> {
-        let read = |path: &std::path::PathBuf| {
-            std::fs::read(path).map_err(|error| usage(format!("{}: {error}", path.display())))
-        };
-        let identity = match &url.identity {
-            Some((cert, key)) => Some([read(cert)?, b"\n".to_vec(), read(key)?].concat()),
-            None => None,
-        };
-        let builder =
-            http_client::builder_with_identity(url.ca.as_deref(), true, identity.as_deref())?;
-        let credentials = url.auth.as_ref().map(|source| {
-            let secret = source.read_token()?;
-            let pair = secret.expose().trim().split_once(':');
-            let (user, password) = pair.ok_or_else(|| usage("auth= must supply USER:PASSWORD"))?;
-            Ok::<_, String>((user.to_owned(), Secret::new(password.to_owned())))
-        });
-        Ok(Self {
-            client: builder.build().map_err(|error| usage(TransportFailure::of(error).1))?,
-            endpoints: url.endpoints.clone(),
-            preferred: AtomicUsize::new(0),
-            credentials: credentials.transpose().map_err(usage)?,
-            token: Mutex::default(),
-        })
+        Ok(Self { members: Members::new(url)? })
     }
 
-    fn request(&self, member: usize, path: &str, body: &Value) -> RequestBuilder {
-        let request = self.client.post(format!("{}v3/{path}", self.endpoints[member]));
-        // Without this, a member that is cut off from the others makes a request wait.
-        request.header("grpc-metadata-hasleader", "true").body(body.to_string())
-    }
-
-    fn authorized(&self, request: RequestBuilder) -> RequestBuilder {
-        match self.token.lock().clone() {
-            Some(token) => request.header(AUTHORIZATION, token),
-            None => request,
-        }
-    }
-
-    async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
-        let unreachable = |error| {
-            let (failure, cause) = TransportFailure::of(error);
-            EtcdError::Unreachable(match failure {
-                TransportFailure::Broken => cause,
-                TransportFailure::Tls => format!("{} ({cause})", failure.hint()),
-                _ => failure.hint().to_owned(),
-            })
-        };
-        let response = request.send().await.map_err(unreachable)?;
-        let (status, body) = (response.status(), response.bytes().await.map_err(unreachable)?);
-        let value: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if status.is_success() && value.is_object() && value.get("error").is_none() {
-            return Ok(value);
-        }
-        let message = value["message"].as_str().or(value["error"]["message"].as_str());
-        let text = http_client::said(message.unwrap_or(&String::from_utf8_lossy(&body)));
-        let is_refusal = status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT;
-        Err(if is_refusal { EtcdError::Refused(text) } else { EtcdError::Unreachable(text) })
-    }
-
-    /// Sends a request to one member. Signs in first if there is no token or it has expired.
-    async fn call_member(
-        &self,
-        (member, timeout): (usize, Duration),
-        path: &str,
-        body: &Value,
-    ) -> Result<Value, EtcdError> {
-        let send =
-            || Self::send(self.authorized(self.request(member, path, body)).timeout(timeout));
-        let Some((user, password)) = &self.credentials else { return send().await };
-        if self.token.lock().is_some() {
-            match send().await {
-                Err(EtcdError::Refused(_)) => {}
-                other => return other,
-            }
-        }
-        let login = json!({ "name": user, "password": password.expose() });
-        let request = self.request(member, "auth/authenticate", &login);
-        let reply = Self::send(request.timeout(AUTHENTICATE_TIMEOUT)).await?;
-        let token = http_client::secret_header(reply["token"].as_str().unwrap_or_default());
-        *self.token.lock() = Some(token.map_err(|error| EtcdError::Refused(error.into()))?);
-        send().await
-    }
-
-    /// Sends a request to each member in turn, until one responds.
     async fn call(&self, path: &str, body: Value) -> Result<Value, EtcdError> {
-        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.endpoints.len());
-        let mut cause = String::new();
-        for attempt in 0..TIMEOUTS.len() * count {
-            let member = (first + attempt) % count;
-            match self.call_member((member, TIMEOUTS[attempt / count]), path, &body).await {
-                Err(EtcdError::Unreachable(text)) => {
-                    cause = format!("{}: {text}", self.endpoints[member].authority());
-                    self.preferred.store((member + 1) % count, Ordering::Relaxed);
-                }
-                result => return result,
-            }
-        }
-        Err(EtcdError::Unreachable(cause))
+        Ok(self.members.call(path, &body, None).await?.value)
+    }
+
+    /// Learns the addresses of the members that the cluster's URL does not name.
+    pub async fn discover_members(&self) -> Result<(), EtcdError> {
+        let reply = self.call("cluster/member/list", json!({})).await?;
+        let urls = items(&reply["members"]).flat_map(|member| items(&member["clientURLs"]));
+        self.members.set_advertised(urls.filter_map(|url| url.as_str()?.parse().ok()));
+        Ok(())
     }
 
     /// Returns the current revision, and the keys below `folder` relative to it. Linearizable.
@@ -184,7 +96,7 @@ impl Etcd {
             revision: integer(&pair["mod_revision"]),
             lease: integer(&pair["lease"]),
         };
-        let entries = reply["kvs"].as_array().into_iter().flatten().map(entry).collect();
+        let entries = items(&reply["kvs"]).map(entry).collect();
         Ok((integer(&reply["header"]["revision"]), entries))
     }
 
@@ -202,12 +114,23 @@ impl Etcd {
             }}),
             Change::Delete(key) => json!({ "request_delete_range": { "key": encode(key) } }),
         };
+        let read = |change: &Change| json!({ "key": encode(change.key()) });
+        let read_back = |change| json!({ "request_range": read(change) });
         let body = json!({
             "compare": expected.iter().map(compare).collect::<Vec<_>>(),
             "success": changes.iter().map(request).collect::<Vec<_>>(),
+            "failure": changes.iter().map(read_back).collect::<Vec<_>>(),
         });
-        let reply = self.call("kv/txn", body).await?;
-        Ok((reply["succeeded"] == true).then(|| integer(&reply["header"]["revision"])))
+        let probe = changes.first().map(read);
+        let Reply { value, is_repeated } =
+            self.members.call("kv/txn", &body, probe.as_ref()).await?;
+        // An attempt whose response was lost may have applied the changes.
+        let is_applied = |(index, change): (usize, &Change)| {
+            change.has_led_to(&value["responses"][index]["response_range"]["kvs"][0])
+        };
+        let is_done = value["succeeded"] == true
+            || (is_repeated && changes.iter().enumerate().all(is_applied));
+        Ok(is_done.then(|| integer(&value["header"]["revision"])))
     }
 
     pub async fn grant(&self, time: Duration) -> Result<i64, EtcdError> {
@@ -232,9 +155,8 @@ impl Etcd {
     pub async fn watch(&self, folder: &str, revision: i64) -> Result<(), reqwest::Error> {
         let mut create = range(folder);
         create["start_revision"] = (revision + 1).to_string().into();
-        let member = self.preferred.load(Ordering::Relaxed);
-        let request = self.request(member, "watch", &json!({ "create_request": create }));
-        let mut response = self.authorized(request).send().await?;
+        let mut response =
+            self.members.stream("watch", &json!({ "create_request": create })).await?;
         // Each message is a line, and the first only confirms the watch.
         let mut is_confirmed = false;
         while let Some(chunk) = response.chunk().await? {

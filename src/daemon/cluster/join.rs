@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::directory::{Directory, VolumeRecord};
-use super::etcd::EtcdError;
+use super::etcd_members::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use crate::backends::BackendSpec;

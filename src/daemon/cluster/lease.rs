@@ -18,6 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two reads of the view.
 const VIEW_INTERVAL: Duration = Duration::from_millis(50);
+const DISCOVERY_INTERVAL: Duration = Duration::from_mins(1);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fails if the cluster of `view` serves a volume other than `volume`.
@@ -114,9 +115,16 @@ impl Node {
         });
         let node = Arc::clone(self);
         self.bridge.spawn(async move {
+            let mut discovered: Option<Instant> = None;
             while node.is_running() {
                 let pause = match node.refresh().await {
                     Ok(view) => {
+                        if discovered.is_none_or(|at| at.elapsed() >= DISCOVERY_INTERVAL) {
+                            discovered = Some(Instant::now());
+                            if let Err(error) = node.directory.etcd.discover_members().await {
+                                tracing::debug!(%error, "cannot list the members of etcd");
+                            }
+                        }
                         let started = Instant::now();
                         drop(timeout(WATCH_TIMEOUT, node.directory.watch(&view)).await);
                         VIEW_INTERVAL.saturating_sub(started.elapsed())

@@ -11,6 +11,7 @@ mod commands;
 mod directory;
 pub(super) mod elector;
 mod etcd;
+mod etcd_members;
 pub(super) mod forward;
 pub(crate) mod join;
 mod keys;

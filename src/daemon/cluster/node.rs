@@ -10,7 +10,7 @@ use reqwest::header::HeaderValue;
 use tokio::sync::watch;
 
 use super::directory::{Directory, Member, View};
-use super::etcd::EtcdError;
+use super::etcd_members::EtcdError;
 use super::peer::client::Peer;
 use super::url::{ClusterUrl, check_name};
 use crate::backends::http_client;

@@ -1,0 +1,310 @@
+//! Sends a request to whichever member of an etcd cluster responds, with the current credentials.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use reqwest::header::{AUTHORIZATION, HeaderValue};
+use reqwest::{Client, RequestBuilder, Response, StatusCode};
+use serde_json::{Value, json};
+use url::{Host, Url};
+
+use super::url::ClusterUrl;
+use crate::backends::http_client::{self, TransportFailure};
+use crate::types::Secret;
+use crate::types::error::{Result, usage};
+
+/// Timeouts of a request to one member, in the first and second round over all members. The first is
+/// short, because a lease must outlast a member that hangs.
+const TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+/// etcd checks passwords with bcrypt.
+const AUTHENTICATE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_ADVERTISED: usize = 9;
+const NO_GATEWAY: &str = "it has no JSON gateway; if it is started with --config-file, add \
+                          `enable-grpc-gateway: true` there";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EtcdError {
+    /// No member responded, or they have no quorum.
+    #[error("etcd is unreachable: {0}")]
+    Unreachable(String),
+    #[error("etcd refused the request: {0}")]
+    Refused(String),
+}
+
+pub(super) struct Reply {
+    pub value: Value,
+    /// An earlier attempt has failed, possibly after it took effect.
+    pub is_repeated: bool,
+}
+
+#[derive(Clone, Default)]
+enum Login {
+    #[default]
+    Pending,
+    /// etcd has authentication turned off.
+    NotNeeded,
+    Token(HeaderValue),
+}
+
+struct Connection {
+    client: Client,
+    /// The modification times of the certificate files that it was built from.
+    stamps: Vec<Option<SystemTime>>,
+}
+
+impl Connection {
+    fn stamps(url: &ClusterUrl) -> Vec<Option<SystemTime>> {
+        let identity = url.identity.iter().flat_map(|(cert, key)| [cert, key]);
+        identity.chain(&url.ca).map(|path| path.metadata().ok()?.modified().ok()).collect()
+    }
+
+    fn new(url: &ClusterUrl) -> Result<Self> {
+        let stamps = Self::stamps(url);
+        let read = |path: &PathBuf| {
+            std::fs::read(path).map_err(|error| usage(format!("{}: {error}", path.display())))
+        };
+        let identity = match &url.identity {
+            Some((cert, key)) => Some([read(cert)?, b"\n".to_vec(), read(key)?].concat()),
+            None => None,
+        };
+        let builder =
+            http_client::builder_with_identity(url.ca.as_deref(), true, identity.as_deref())?;
+        let client = builder.build().map_err(|error| usage(TransportFailure::of(error).1))?;
+        Ok(Self { client, stamps })
+    }
+}
+
+/// Returns the user and the password. It may run a program.
+fn read_credentials(url: &ClusterUrl) -> Result<Option<(String, Secret)>> {
+    let Some(source) = &url.auth else { return Ok(None) };
+    let secret = source.read_token().map_err(usage)?;
+    let pair = secret.expose().trim().split_once(':');
+    let (user, password) = pair.ok_or_else(|| usage("auth= must supply USER:PASSWORD"))?;
+    Ok(Some((user.to_owned(), Secret::new(password.to_owned()))))
+}
+
+/// Returns whether an address means another machine to each client.
+fn is_local(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Ipv4(ip)) => ip.is_loopback() || ip.is_unspecified(),
+        Some(Host::Ipv6(ip)) => ip.is_loopback() || ip.is_unspecified(),
+        host => host == Some(Host::Domain("localhost")),
+    }
+}
+
+fn cluster_of(reply: &Value) -> Option<&str> {
+    reply.get("result").unwrap_or(reply)["header"]["cluster_id"].as_str()
+}
+
+async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
+    let unreachable = |error| {
+        let (failure, cause) = TransportFailure::of(error);
+        EtcdError::Unreachable(match failure {
+            TransportFailure::Broken => cause,
+            TransportFailure::Tls => format!("{} ({cause})", failure.hint()),
+            _ => failure.hint().to_owned(),
+        })
+    };
+    let response = request.send().await.map_err(unreachable)?;
+    let status = response.status();
+    let body = response.bytes().await.map_err(unreachable)?;
+    let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+    if status.is_success() && value.is_object() && value.get("error").is_none() {
+        return Ok(value);
+    }
+    let message = value["message"].as_str().or(value["error"]["message"].as_str());
+    if message.is_none() && status == StatusCode::NOT_FOUND {
+        return Err(EtcdError::Unreachable(NO_GATEWAY.to_owned()));
+    }
+    let text = http_client::said(message.unwrap_or(&String::from_utf8_lossy(&body)));
+    // Some versions report an outdated token as a server error.
+    let is_refusal = (status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT)
+        || text.contains("auth");
+    Err(if is_refusal { EtcdError::Refused(text) } else { EtcdError::Unreachable(text) })
+}
+
+/// The members of one etcd cluster.
+pub(super) struct Members {
+    url: ClusterUrl,
+    connection: Mutex<Connection>,
+    /// The addresses in the URL, followed by those that the members advertise.
+    endpoints: Mutex<Vec<Url>>,
+    /// Index of the member to try first.
+    preferred: AtomicUsize,
+    credentials: Mutex<Option<(String, Secret)>>,
+    login: Mutex<Login>,
+    cluster_id: Mutex<Option<String>>,
+}
+
+impl Members {
+    pub fn new(url: &ClusterUrl) -> Result<Self> {
+        Ok(Self {
+            url: url.clone(),
+            connection: Mutex::new(Connection::new(url)?),
+            endpoints: Mutex::new(url.endpoints.clone()),
+            preferred: AtomicUsize::new(0),
+            credentials: Mutex::new(read_credentials(url)?),
+            login: Mutex::default(),
+            cluster_id: Mutex::default(),
+        })
+    }
+
+    /// Replaces the further addresses. Those without the URL's encryption are ignored.
+    pub fn set_advertised(&self, urls: impl Iterator<Item = Url>) {
+        let given = &self.url.endpoints;
+        let is_usable = |url: &Url| {
+            given.iter().all(|one| {
+                one != url && one.scheme() == url.scheme() && (is_local(one) || !is_local(url))
+            })
+        };
+        *self.endpoints.lock() =
+            given.iter().cloned().chain(urls.filter(is_usable).take(MAX_ADVERTISED)).collect();
+    }
+
+    fn request(&self, member: &Url, path: &str, body: &Value) -> RequestBuilder {
+        let mut connection = self.connection.lock();
+        let stamps = Connection::stamps(&self.url);
+        if stamps != connection.stamps {
+            connection.stamps = stamps;
+            match Connection::new(&self.url) {
+                Ok(renewed) => *connection = renewed,
+                Err(error) => tracing::warn!(%error, "cannot load the new certificates for etcd"),
+            }
+        }
+        let request = connection.client.post(format!("{member}v3/{path}"));
+        // Without this, a member that is cut off from the others makes a request wait.
+        request.header("grpc-metadata-hasleader", "true").body(body.to_string())
+    }
+
+    fn authorized(&self, request: RequestBuilder) -> RequestBuilder {
+        match self.login.lock().clone() {
+            Login::Token(token) => request.header(AUTHORIZATION, token),
+            Login::Pending | Login::NotNeeded => request,
+        }
+    }
+
+    async fn sign_in(&self, member: &Url) -> Result<(), EtcdError> {
+        let describe = |(user, password): &(String, Secret)| json!({ "name": user, "password": password.expose() });
+        let Some(body) = self.credentials.lock().as_ref().map(describe) else { return Ok(()) };
+        let request = self.request(member, "auth/authenticate", &body);
+        let login = match send(request.timeout(AUTHENTICATE_TIMEOUT)).await {
+            Err(EtcdError::Refused(text)) if text.contains("not enabled") => Login::NotNeeded,
+            reply => {
+                let token =
+                    http_client::secret_header(reply?["token"].as_str().unwrap_or_default());
+                Login::Token(token.map_err(|error| EtcdError::Refused(error.into()))?)
+            }
+        };
+        *self.login.lock() = login;
+        Ok(())
+    }
+
+    async fn reload_credentials(&self) -> Result<()> {
+        let url = self.url.clone();
+        let read = tokio::task::spawn_blocking(move || read_credentials(&url)).await;
+        *self.credentials.lock() = read.map_err(usage)??;
+        Ok(())
+    }
+
+    /// Sends a request to one member. Signs in first if there is no token or it has expired.
+    async fn call_member(
+        &self,
+        member: &Url,
+        timeout: Duration,
+        path: &str,
+        body: &Value,
+    ) -> Result<Value, EtcdError> {
+        let attempt = || send(self.authorized(self.request(member, path, body)).timeout(timeout));
+        if !matches!(*self.login.lock(), Login::Pending) {
+            match attempt().await {
+                Err(EtcdError::Refused(_)) => {}
+                other => return other,
+            }
+        }
+        match self.sign_in(member).await {
+            Err(EtcdError::Refused(_)) => {
+                self.reload_credentials()
+                    .await
+                    .map_err(|error| EtcdError::Refused(error.into()))?;
+                self.sign_in(member).await?;
+            }
+            other => other?,
+        }
+        attempt().await
+    }
+
+    /// Fails for a reply from another cluster. That cluster replaces the known one once most of the
+    /// URL's addresses have replied for it, as after a restore. `strangers` collects them.
+    fn check_cluster(
+        &self,
+        member: &Url,
+        reply: &Value,
+        strangers: &mut HashMap<Url, String>,
+    ) -> Result<(), EtcdError> {
+        let Some(id) = cluster_of(reply) else { return Ok(()) };
+        let mut known = self.cluster_id.lock();
+        if known.get_or_insert_with(|| id.to_owned()) == id {
+            return Ok(());
+        }
+        strangers.insert(member.clone(), id.to_owned());
+        let given = &self.url.endpoints;
+        let votes = given.iter().filter_map(|one| strangers.get(one)).filter(|one| *one == id);
+        if votes.count() <= given.len() / 2 {
+            return Err(EtcdError::Unreachable("it belongs to another etcd cluster".to_owned()));
+        }
+        tracing::warn!(cluster_id = id, "the etcd cluster has been replaced");
+        *known = Some(id.to_owned());
+        Ok(())
+    }
+
+    /// Sends a request to each member in turn, until one accepts it. The range `probe` is read
+    /// first, so that a change is not sent to a member of another cluster.
+    pub async fn call(
+        &self,
+        path: &str,
+        body: &Value,
+        probe: Option<&Value>,
+    ) -> Result<Reply, EtcdError> {
+        let endpoints = self.endpoints.lock().clone();
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut strangers = HashMap::new();
+        let mut cause = String::new();
+        let mut is_repeated = false;
+        for timeout in TIMEOUTS {
+            let mut refusal = None;
+            for index in (first..first + endpoints.len()).map(|index| index % endpoints.len()) {
+                let member = &endpoints[index];
+                let attempt = async {
+                    if let Some(probe) = probe {
+                        let value = self.call_member(member, timeout, "kv/range", probe).await?;
+                        self.check_cluster(member, &value, &mut strangers)?;
+                    }
+                    let value = self.call_member(member, timeout, path, body).await?;
+                    self.check_cluster(member, &value, &mut strangers).map(|()| value)
+                };
+                match attempt.await {
+                    Ok(value) => return Ok(Reply { value, is_repeated }),
+                    Err(EtcdError::Unreachable(text)) if index == 0 => {
+                        cause = format!("{}: {text}", member.authority());
+                    }
+                    Err(EtcdError::Unreachable(_)) => {}
+                    Err(refused) => refusal = refusal.or(Some(refused)),
+                }
+                is_repeated = true;
+                self.preferred.store(index + 1, Ordering::Relaxed);
+            }
+            refusal.map_or(Ok(()), Err)?;
+        }
+        Err(EtcdError::Unreachable(cause))
+    }
+
+    /// Starts a streamed response from the member that responded last.
+    pub async fn stream(&self, path: &str, body: &Value) -> reqwest::Result<Response> {
+        let endpoints = self.endpoints.lock().clone();
+        let member = &endpoints[self.preferred.load(Ordering::Relaxed) % endpoints.len()];
+        self.authorized(self.request(member, path, body)).send().await
+    }
+}
