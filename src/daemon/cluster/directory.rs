@@ -8,6 +8,7 @@
 //! | `members/ID` | [`Member`] | with the node's lease |
 //! | `leader` | [`Leader`] | with the node's lease |
 //! | `successor` | [`Successor`] | with a lease of its own |
+//! | `founder` | true while a node creates the volume | with a lease of its own |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,6 +26,8 @@ use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::error::Result;
 use crate::types::{VolumeId, WriterId};
 
+/// How long a node that has died while creating the volume keeps others from doing so.
+pub(super) const FOUNDER_LEASE: Duration = Duration::from_mins(1);
 /// How long only the successor may be elected.
 const SUCCESSOR_LEASE: Duration = Duration::from_secs(10);
 
@@ -155,6 +158,18 @@ impl Directory {
     pub async fn set_volume(&self, view: &View, volume: &VolumeRecord) -> Result<bool, EtcdError> {
         let put = Change::Put(self.key("volume"), json!(volume), 0);
         Ok(self.etcd.transact(&[self.unchanged(view, "volume")], &[put]).await?.is_some())
+    }
+
+    /// Reserves the creation of the cluster's volume. Returns the lease of the reservation, or `None`
+    /// if another node has it or has finished.
+    pub async fn reserve_founding(&self, view: &View) -> Result<Option<i64>, EtcdError> {
+        if view.versions.contains_key("founder") {
+            return Ok(None);
+        }
+        let lease = self.etcd.grant(FOUNDER_LEASE).await?;
+        let expected = ["volume", "founder"].map(|name| self.unchanged(view, name));
+        let put = Change::Put(self.key("founder"), json!(true), lease);
+        Ok(self.etcd.transact(&expected, &[put]).await?.map(|_| lease))
     }
 
     pub async fn set_member(

@@ -1,24 +1,29 @@
 //! Prepares a volume folder before its node joins a cluster.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use super::directory::{Directory, VolumeRecord};
+use super::directory::{Directory, FOUNDER_LEASE, VolumeRecord};
 use super::etcd_members::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use crate::backends::BackendSpec;
 use crate::config::{LocalChange, Settings};
 use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::runtime::Bridge;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::backend::keys::Ask;
+use crate::runtime::{Bridge, Shutdown};
+use crate::types::Suggestion;
+use crate::types::error::{Result, busy, failed, usage};
+use crate::volume::backend::keys::{Ask, key_files};
 use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::identity::Identity;
+use crate::volume::recovery::existing_volumes;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{RecoverOptions, Volume, VolumeMode};
 
 /// Exists in the folder of a volume that has been mounted in a cluster.
 pub(super) const NODE_FOLDER: &str = "cluster";
+
+const FOUNDER_POLL: Duration = Duration::from_millis(200);
 
 /// Returns whether a volume folder has ever been mounted in a cluster.
 pub(crate) fn has_joined(dir: &Path) -> bool {
@@ -40,41 +45,85 @@ impl Joining<'_> {
     /// Creates the folder from the cluster's volume, or checks that it holds that volume. For the
     /// cluster's first node, calls `prepare_volume` and registers the result.
     pub fn prepare(&self, prepare_volume: impl FnOnce() -> Result<()>) -> Result<()> {
-        let (dir, name) = (self.dir, &self.options.url.name);
+        let dir = self.dir;
+        let name = &self.options.url.name;
         let directory = Directory::new(&self.options.url).map_err(usage)?;
         let bridge = Bridge::start(1).map_err(failed)?;
         let was_member = has_joined(dir) && Identity::exists(dir);
-        let view = match bridge.block_on(directory.read()) {
-            Err(EtcdError::Unreachable(_)) if was_member => {
+        let start = Instant::now();
+        let (view, reservation) = loop {
+            let view = match bridge.block_on(directory.read()) {
+                Err(EtcdError::Unreachable(_)) if was_member => {
+                    return set_credentials(dir, self.backends);
+                }
+                view => view?,
+            };
+            if let Some(volume) = &view.volume {
+                if !Identity::exists(dir) {
+                    self.load(volume)?;
+                }
+                check_volume(&view, name, Identity::load(dir)?.id)?;
                 return set_credentials(dir, self.backends);
             }
-            view => view?,
-        };
-        if let Some(volume) = &view.volume {
-            if !Identity::exists(dir) {
-                self.load(volume)?;
+            if was_member {
+                // etcd has lost its data. The next leader registers the volume again.
+                return set_credentials(dir, self.backends);
             }
-            check_volume(&view, name, Identity::load(dir)?.id)?;
-            return set_credentials(dir, self.backends);
-        }
-        if was_member {
-            // etcd has lost its data. The next leader registers the volume again.
-            return set_credentials(dir, self.backends);
-        }
-        if self.options.role == ClusterRole::Leecher
-            || (self.backends.is_empty() && !Identity::exists(dir))
-        {
-            return Err(usage(format!(
-                "etcd has no cluster \"{name}\"\n\
+            if self.options.role == ClusterRole::Leecher
+                || (self.backends.is_empty() && !Identity::exists(dir))
+            {
+                return Err(usage(format!(
+                    "etcd has no cluster \"{name}\"\n\
                  hint: check the name, or start the cluster on a master with its --backend URLs"
-            )));
+                )));
+            }
+            if let Some(lease) = bridge.block_on(directory.reserve_founding(&view))? {
+                break (view, lease);
+            }
+            if start.elapsed() > FOUNDER_LEASE * 2 || Shutdown::default().wait(FOUNDER_POLL) {
+                return Err(busy(format!(
+                    "another node is creating cluster \"{name}\"; try again"
+                )));
+            }
+        };
+        let found = || {
+            self.refuse_second_volume()?;
+            prepare_volume()?;
+            let volume = self.publish()?;
+            if bridge.block_on(directory.set_volume(&view, &volume))? {
+                return Ok(());
+            }
+            check_volume(&bridge.block_on(directory.read())?, name, volume.id)
+        };
+        let result = found();
+        if let Err(error) = bridge.block_on(directory.etcd.revoke(reservation)) {
+            tracing::debug!(%error, "cannot end the reservation; it will expire");
         }
-        prepare_volume()?;
-        let volume = self.publish()?;
-        if !bridge.block_on(directory.set_volume(&view, &volume))? {
-            return check_volume(&bridge.block_on(directory.read())?, name, volume.id);
+        result
+    }
+
+    /// Fails if a new volume would be created beside an existing one. That one is not loaded,
+    /// because it may be in use under another cluster's name.
+    fn refuse_second_volume(&self) -> Result<()> {
+        if Identity::exists(self.dir) {
+            return Ok(());
         }
-        Ok(())
+        let is_encrypted = |url: &&String| {
+            BackendSpec::parse(url, &[])
+                .is_ok_and(|spec| key_files(&spec).is_ok_and(|files| !files.is_empty()))
+        };
+        let plain = existing_volumes(self.backends)?.pop().map(|(url, _)| url);
+        let Some(url) = plain.as_ref().or_else(|| self.backends.iter().find(is_encrypted)) else {
+            return Ok(());
+        };
+        let name = &self.options.url.name;
+        let recover = Suggestion::cairn("recover --from").arg(url).on(self.dir);
+        let problem =
+            format!("etcd has no cluster \"{name}\", but a backend already holds a volume");
+        Err(usage(problem).with_hint(format!(
+            "check the name; if etcd has lost its data, first mount a node that has been a member, \
+             or else run {recover} and mount again"
+        )))
     }
 
     /// Makes sure that nobody else has the volume mounted, and that its backends have a checkpoint.
