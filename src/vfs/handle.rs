@@ -36,6 +36,8 @@ pub(crate) struct Handle {
     pub options: OpenOptions,
     /// It was open for writing when this node stopped being a cluster's leader.
     pub is_revoked: bool,
+    /// It is revoked, but no other node has changed the tree since.
+    pub may_resume: bool,
     /// Number of changes made through this handle.
     changes: AtomicU64,
     /// Number of changes covered by a completed flush. A flush in progress does not count: a forked
@@ -59,6 +61,7 @@ impl Handle {
             node,
             options,
             is_revoked: false,
+            may_resume: false,
             changes,
             flushed,
             interrupted,

@@ -279,8 +279,8 @@ impl OpenFiles {
         Ok(())
     }
 
-    /// Opens the file of another filesystem's handle for reading. Another machine may write the file
-    /// before this one leads again, so a writer must reopen it.
+    /// Opens the file of another filesystem's handle. It stays writable if this node leads again
+    /// without having followed another one, and none of its data was dropped.
     pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle> {
         let ino = handle.node.ino;
         let load = || match self.tree.inode(ino) {
@@ -294,8 +294,18 @@ impl OpenFiles {
         };
         let node = self.nodes.get_or_load(ino, load)?;
         node.opens.fetch_add(1, Ordering::AcqRel);
-        let mut reopened = Handle::new(node, OpenOptions { write: false, ..handle.options });
-        reopened.is_revoked = handle.options.write || handle.is_revoked;
+        let is_intact = (handle.options.write || handle.may_resume)
+            && !self.following.is_following()
+            && node.row().nlink > 0
+            && !handle.node.state.read().is_dirty()
+            && !handle.node.failures.lock().is_unreported();
+        let write = is_intact && !self.access.is_frozen();
+        let mut reopened = Handle::new(node, OpenOptions { write, ..handle.options });
+        reopened.is_revoked = !write && (handle.options.write || handle.is_revoked);
+        reopened.may_resume = is_intact && !write;
+        if is_intact && handle.unflushed().is_some() {
+            reopened.changed();
+        }
         Ok(reopened)
     }
 
