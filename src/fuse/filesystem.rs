@@ -132,8 +132,11 @@ impl Filesystem for CairnFs {
         self.requests.complete(call, response, reply, send);
     }
 
-    fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        self.serve("getattr", request, reply, send_attributes, || Ok(self.stat(ino)));
+    fn getattr(&self, request: &Request, ino: INodeNo, file: Option<FileHandle>, reply: ReplyAttr) {
+        let is_for_read = file.is_some() && self.fs.is_shared();
+        self.serve("getattr", request, reply, send_attributes, || {
+            Ok(if is_for_read { self.fs.revalidate(Ino(ino.0)) } else { self.stat(ino) })
+        });
     }
 
     fn statx(
@@ -415,6 +418,10 @@ impl Filesystem for CairnFs {
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        if self.fs.is_shared() {
+            // The kernel would keep a listing until the directory's mtime changes.
+            return reply.opened(FileHandle(0), fuser::FopenFlags::empty());
+        }
         // Directories need no handle. After one ENOSYS the kernel stops sending OPENDIR.
         reply.error(Errno::ENOSYS);
     }

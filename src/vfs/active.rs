@@ -82,8 +82,21 @@ impl ActiveVfs {
         before == Some((record.version, record.ctime))
     }
 
+    /// Returns whether another machine may have changed an open file and set its mtime back, so
+    /// that the kernel would keep its pages.
+    fn hides_change(&self, ino: Ino, record: &InodeRecord) -> bool {
+        self.opened.as_ref().is_some_and(|opened| {
+            let vfs = self.get();
+            record.mtime != record.ctime
+                && vfs.base.following.is_following()
+                && vfs.shared.nodes.get(ino).is_some()
+                && opened.get(&ino) != Some((record.version, record.ctime))
+        })
+    }
+
     fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
-        Entry { ino, record, times: self.cache_times(may_keep) }
+        let times = self.cache_times(may_keep && !self.hides_change(ino, &record));
+        Entry { ino, record, times }
     }
 
     fn opened(&self, id: HandleId) -> Opened {
@@ -191,6 +204,17 @@ impl Operations for ActiveVfs {
         Response::Ready(
             vfs.attributes(ino).map(|record| self.entry(ino, record, vfs.may_keep(ino, seen))),
         )
+    }
+
+    fn revalidate(&self, ino: Ino) -> Response<Entry> {
+        match self.attributes(ino) {
+            Response::Ready(Ok(Entry { record, .. })) if self.hides_change(ino, &record) => {
+                // A different mtime makes the kernel drop the pages, and `stat` asks again.
+                let record = InodeRecord { mtime: record.ctime, ..record };
+                Response::Ready(Ok(Entry { ino, record, times: CacheTimes::default() }))
+            }
+            response => response,
+        }
     }
 
     fn set_attributes(&self, ino: Ino, mut set: SetAttr) -> Response<Entry> {

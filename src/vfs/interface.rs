@@ -112,6 +112,9 @@ pub(crate) trait Operations: Send + Sync {
     fn forget(&self, ino: Ino, references: u64);
     fn forget_all(&self);
     fn attributes(&self, ino: Ino) -> Response<Entry>;
+    /// Returns the attributes by which the kernel checks its pages before a read. No program sees
+    /// them.
+    fn revalidate(&self, ino: Ino) -> Response<Entry>;
     fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry>;
     fn flags(&self, ino: Ino) -> Response<InodeFlags>;
     fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()>;

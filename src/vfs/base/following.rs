@@ -3,8 +3,8 @@
 //! An update becomes visible at one moment. Before it, the kernel's attributes of the changing inodes
 //! are invalidated, and no reply may be cached until it has ended. Names and pages are never invalidated
 //! by notification, because that can block behind a request to this daemon, and would then keep a killed
-//! daemon from exiting. Names are not cached instead, and the kernel drops a file's pages and a
-//! directory's listing when it sees a new modification time.
+//! daemon from exiting. Names and listings are not cached instead, and the kernel drops a file's pages
+//! when it sees a new modification time (see `ActiveVfs::revalidate`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
