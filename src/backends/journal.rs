@@ -44,6 +44,11 @@ pub trait RecordCipher: Send + Sync {
 pub trait JournalStore: Send + Sync {
     fn mode(&self) -> JournalMode;
 
+    /// Returns false if segments could never be deleted. The journal is then only read and fenced.
+    fn takes_records(&self) -> bool {
+        true
+    }
+
     /// Returns the cipher that callers must apply to records. Use it only after a call to the
     /// backend has succeeded, which loads its keys.
     fn cipher(&self) -> Option<&dyn RecordCipher> {

@@ -8,6 +8,7 @@
 pub(crate) mod auth;
 mod error;
 mod gateway;
+mod journal;
 mod routes;
 pub(crate) mod serve;
 mod source;

@@ -16,11 +16,13 @@ use serde::Deserialize;
 
 use super::auth::role::require_role;
 use super::error::{HttpError, HttpResult};
-use super::gateway;
 use super::gateway::state::Gateway;
 use super::source::StoreSource;
 use super::state::SharedNode;
-use crate::backends::peer::wire::{ASKED_MAX, About, FORMAT, Page, Role, Stored, presence_text};
+use super::{gateway, journal};
+use crate::backends::peer::wire::{
+    ASKED_MAX, About, Description, FORMAT, Page, Role, Stored, presence_text,
+};
 use crate::backends::{BackendError, ErrorKind, check};
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
@@ -48,9 +50,10 @@ pub(super) async fn not_found() -> HttpError {
 pub(super) async fn about(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
-) -> Json<About> {
+) -> Json<Description> {
     let capabilities = node.backend.capabilities();
-    Json(About { format: FORMAT, store: node.store, role, capabilities })
+    let about = About { format: FORMAT, store: node.store, role, capabilities };
+    Json(Description { about, journal: journal::support(&node) })
 }
 
 /// Parses a CAR and verifies each block against its CID.
@@ -214,6 +217,9 @@ pub(super) fn router(node: SharedNode) -> Router {
         .route("/v1/delete", post(delete))
         .route("/v1/names", get(names))
         .route("/v1/names/{*name}", put(put_name).delete(delete_name))
+        .route("/v1/journal", get(journal::list))
+        .route("/v1/journal/{name}", get(journal::read).put(journal::create))
+        .route("/v1/trim", post(journal::trim))
         .route("/v1/usage", get(usage))
         .route("/v1/probe", post(probe))
         .route("/v1/compact", post(compact))

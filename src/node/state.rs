@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::StatusCode;
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 use uuid::Uuid;
 
 use super::error::HttpError;
@@ -22,6 +22,9 @@ const BODY_DEADLINE: Duration = Duration::from_mins(2);
 pub(super) struct Node {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) store: Uuid,
+    /// Shared by the writers of journal segments. A listing excludes them, so that it shows no
+    /// partial segment.
+    pub(super) segment_writes: RwLock<()>,
     bodies: Semaphore,
 }
 
@@ -41,7 +44,12 @@ impl Node {
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         };
-        Ok(Arc::new(Self { backend, store, bodies: Semaphore::new(MAX_CONCURRENT_BODIES) }))
+        Ok(Arc::new(Self {
+            backend,
+            store,
+            segment_writes: RwLock::default(),
+            bodies: Semaphore::new(MAX_CONCURRENT_BODIES),
+        }))
     }
 
     /// Reads a whole request body, subject to the concurrency, size and time limits.

@@ -296,6 +296,10 @@ impl JournalStore for EncryptedBase {
         self.base().journal().map_or(JournalMode::Overwrite, JournalStore::mode)
     }
 
+    fn takes_records(&self) -> bool {
+        self.base().journal().is_some_and(JournalStore::takes_records)
+    }
+
     fn cipher(&self) -> Option<&dyn RecordCipher> {
         Some(self)
     }

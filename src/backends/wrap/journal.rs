@@ -21,6 +21,10 @@ impl<A: Around> JournalStore for Wrapped<A> {
         self.inner.journal().map_or(JournalMode::Overwrite, JournalStore::mode)
     }
 
+    fn takes_records(&self) -> bool {
+        self.inner.journal().is_some_and(JournalStore::takes_records)
+    }
+
     fn cipher(&self) -> Option<&dyn RecordCipher> {
         self.inner.journal()?.cipher()
     }

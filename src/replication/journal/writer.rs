@@ -138,7 +138,7 @@ impl Journal {
             let is_paced =
                 kind_named(backend.kind()).is_some_and(|kind| kind.gather > DEFAULT_DELAY);
             let pace = place.settings.gather.filter(|_| is_paced).unwrap_or_default() / 2;
-            backend.journal().is_some().then(|| Target {
+            backend.journal()?.takes_records().then(|| Target {
                 id: place.id.clone(),
                 backend,
                 down,
@@ -202,11 +202,10 @@ impl Journal {
     /// Returns a number that changes whenever a backend stores a record or a checkpoint.
     pub fn published(&self) -> u64 {
         let streams = self.checkpointer.streams();
-        let at = |target: &Target| {
-            self.checkpointer.held_by(&target.id)
-                + streams.run_at(target).map_or(0, |run| run.stored)
-        };
-        self.targets().iter().map(at).sum()
+        let records: u64 =
+            self.targets().iter().filter_map(|one| streams.run_at(one)).map(|run| run.stored).sum();
+        let locations = self.shared.registry.places();
+        records + locations.all.iter().map(|one| self.checkpointer.held_by(&one.id)).sum::<u64>()
     }
 
     /// Waits until [`Journal::published`] differs from `seen`.

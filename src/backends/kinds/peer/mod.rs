@@ -5,6 +5,7 @@
 
 mod address;
 pub(crate) mod descriptor;
+mod journal;
 pub mod wire;
 
 use std::ops::Range;
@@ -20,13 +21,17 @@ use uuid::Uuid;
 
 use self::address::Address;
 pub use self::address::PORT;
-use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
+use self::wire::{
+    ASKED_MAX, BODY_MAX, CAR, Description, FORMAT, JournalSupport, Page, RAW, Role, STORE, Said,
+    Stored,
+};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::send_queues::SendQueues;
+use crate::backends::journal::JournalStore;
 use crate::backends::pacing::{admit_download, admit_request};
 use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
@@ -183,9 +188,10 @@ impl NodeClient {
         })
     }
 
-    async fn about(&self) -> Result<About> {
+    async fn about(&self) -> Result<Description> {
         let answer = self.send(Method::GET, "v1/node", ("", Bytes::new()), None).await?;
-        let about: About = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
+        let description: Description = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
+        let about = &description.about;
         if about.format > FORMAT {
             let message = format!(
                 "{} uses format {}, but this version supports up to {FORMAT}: use a newer cairn",
@@ -193,7 +199,7 @@ impl NodeClient {
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         }
-        Ok(about)
+        Ok(description)
     }
 }
 
@@ -207,6 +213,7 @@ pub(crate) struct PeerBackend {
     way: NodeClient,
     capabilities: Capabilities,
     options: PlaceOptions,
+    journal: Option<JournalSupport>,
 }
 
 impl PeerBackend {
@@ -225,7 +232,8 @@ impl PeerBackend {
             let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
             NodeClient { client, ..known }.about().await.map(|about| (about, address.machine()))
         };
-        let (about, machine) = client::block_on_open(&way.at, OPEN_DEADLINE, ask)?;
+        let (Description { about, journal }, machine) =
+            client::block_on_open(&way.at, OPEN_DEADLINE, ask)?;
         let domain = format!("cairn:{machine}/{}", about.capabilities.failure_domain);
         let capabilities = Capabilities {
             // The node verifies blocks against their CIDs.
@@ -237,7 +245,12 @@ impl PeerBackend {
             failure_domain: options.domain_or(&domain),
             ..about.capabilities
         };
-        Ok(Self { way: NodeClient { store: Some(about.store), ..way }, capabilities, options })
+        Ok(Self {
+            way: NodeClient { store: Some(about.store), ..way },
+            capabilities,
+            options,
+            journal,
+        })
     }
 
     async fn ask(&self, method: Method, path: &str, body: (&'static str, Bytes)) -> Result<Bytes> {
@@ -312,6 +325,10 @@ impl Backend for PeerBackend {
 
     fn capabilities(&self) -> Capabilities {
         self.capabilities.clone()
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        self.journal.map(|_| self as &dyn JournalStore)
     }
 
     async fn put(&self, block: &Block) -> Result<()> {

@@ -48,6 +48,22 @@ pub struct About {
     pub capabilities: Capabilities,
 }
 
+/// [`About`], with the keys that later releases have added.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Description {
+    #[serde(flatten)]
+    pub about: About,
+    /// Present if the node serves `/v1/journal`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub journal: Option<JournalSupport>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct JournalSupport {
+    /// Creating a segment never replaces one.
+    pub exclusive: bool,
+}
+
 /// Body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Said {

@@ -1,0 +1,100 @@
+//! Serves the journal of a storage node's store.
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use serde::Deserialize;
+
+use super::auth::role::require_role;
+use super::error::HttpResult;
+use super::state::{Node, SharedNode};
+use crate::backends::peer::wire::{ASKED_MAX, JournalSupport, Role};
+use crate::backends::{BackendError, ErrorKind, JournalMode, JournalStore};
+
+/// The longest segment that a writer creates in a store that it opens directly.
+const MAX_SEGMENT_BYTES: u64 = 128 << 20;
+const MAX_NAME_BYTES: usize = 200;
+
+fn journal(node: &Node) -> Result<&dyn JournalStore, BackendError> {
+    // The node cannot apply its own store's encryption to a client's segments.
+    let plain = node.backend.journal().filter(|journal| journal.cipher().is_none());
+    plain.ok_or_else(|| BackendError::new(ErrorKind::Unsupported, "the store has no journal"))
+}
+
+pub(super) fn support(node: &Node) -> Option<JournalSupport> {
+    Some(JournalSupport { exclusive: journal(node).ok()?.mode() != JournalMode::Overwrite })
+}
+
+/// Keeps a name inside the journal's folder.
+fn check_name(name: &str) -> Result<(), BackendError> {
+    let is_valid = name.len() <= MAX_NAME_BYTES
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+    is_valid.then_some(()).ok_or_else(|| BackendError::invalid("invalid segment name"))
+}
+
+/// `GET /v1/journal`: returns the names and lengths of the segments.
+pub(super) async fn list(State(node): State<SharedNode>) -> HttpResult {
+    let _complete = node.segment_writes.write().await;
+    Ok(Json(journal(&node)?.list_segments().await?).into_response())
+}
+
+#[derive(Deserialize)]
+pub(super) struct ReadParams {
+    length: u64,
+}
+
+/// `GET /v1/journal/NAME?length=`: returns a segment with its listed length.
+pub(super) async fn read(
+    State(node): State<SharedNode>,
+    Path(name): Path<String>,
+    Query(wanted): Query<ReadParams>,
+) -> HttpResult {
+    check_name(&name)?;
+    // A client that repeats a write reads the segment to learn that it is durable.
+    drop(node.segment_writes.write().await);
+    let data = journal(&node)?.read_segment(&name, wanted.length.min(MAX_SEGMENT_BYTES)).await?;
+    Ok(data
+        .ok_or_else(|| BackendError::new(ErrorKind::NotFound, "no such segment"))?
+        .into_response())
+}
+
+/// `PUT /v1/journal/NAME`: durably creates a segment. Returns false if it exists.
+pub(super) async fn create(
+    State(node): State<SharedNode>,
+    Extension(role): Extension<Role>,
+    Path(name): Path<String>,
+    body: Body,
+) -> HttpResult {
+    require_role(role, Role::Write)?;
+    check_name(&name)?;
+    let data = node.body(body).await?;
+    // A task of its own keeps the lock if the client disconnects.
+    let write = tokio::spawn(async move {
+        let _writing = node.segment_writes.read().await;
+        journal(&node)?.create_segment(&name, data).await
+    });
+    let is_new =
+        write.await.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))??;
+    Ok(Json(is_new).into_response())
+}
+
+/// `POST /v1/trim`: deletes the segments that the body names, one per line.
+pub(super) async fn trim(
+    State(node): State<SharedNode>,
+    Extension(role): Extension<Role>,
+    body: Body,
+) -> HttpResult {
+    require_role(role, Role::Admin)?;
+    let body = node.body(body).await?;
+    let names: Vec<String> =
+        String::from_utf8_lossy(&body).lines().take(ASKED_MAX + 1).map(str::to_owned).collect();
+    if names.len() > ASKED_MAX {
+        return Err(BackendError::invalid(format!("at most {ASKED_MAX} names in a request")).into());
+    }
+    names.iter().try_for_each(|name| check_name(name))?;
+    journal(&node)?.delete_segments(&names).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
