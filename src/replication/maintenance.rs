@@ -151,7 +151,7 @@ impl Replicator {
             && shared.namespace.queue_page(None, QUEUE_SAMPLE).is_ok_and(has_no_failure)
     }
 
-    fn probe_now(&self, id: &BackendId) {
+    pub(crate) fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
         // A flapping backend needs several successful probes.

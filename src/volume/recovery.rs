@@ -423,7 +423,10 @@ fn discover(
     for _ in 0..DISCOVERY_ROUNDS {
         let Some(best) = survey.heads().into_iter().next() else { break };
         let mut new = Vec::new();
-        for (id, url) in &best.manifest.backends {
+        let tombstones = survey.backends.iter().flat_map(|one| &one.heads.tombstone);
+        for (id, url) in
+            best.manifest.backends.iter().chain(tombstones.flat_map(|one| &one.backends))
+        {
             let Ok(id) = id.parse() else { continue };
             let spec = BackendSpec { id, url: url.clone() }.without_auth();
             if !tried.iter().any(|known| known.is_same_place(&spec)) {

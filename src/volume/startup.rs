@@ -21,7 +21,7 @@ use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Name
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
     Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Session,
-    Survey, Takeover, TreeReader, Unsent, alias_error, standing,
+    Survey, Takeover, Tombstone, TreeReader, Unsent, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
@@ -573,6 +573,11 @@ pub(crate) fn require_backends<'s>(
     match specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing) {
         Some(spec) if !force || survey.backends.is_empty() => {
             Err(Error::new(ErrorCode::Degraded, format!("backend \"{}\" is unreachable", spec.id)))
+        }
+        _ if !survey.backends.is_empty()
+            && survey.backends.iter().all(|one| one.heads.tombstone.is_some()) =>
+        {
+            Err(failed(Tombstone::ONLY_REMOVED))
         }
         _ => Ok(()),
     }

@@ -21,10 +21,11 @@ use serde_json::json;
 use super::etcd::{Change, Entry, Etcd};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
-use crate::backends::BackendSpec;
 use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::error::Result;
+use crate::types::error::{Result, failed};
 use crate::types::{VolumeId, WriterId};
+use crate::volume::Volume;
+use crate::volume::backend::membership::public_urls;
 
 /// How long a node that has died while creating the volume keeps others from doing so.
 pub(super) const FOUNDER_LEASE: Duration = Duration::from_mins(1);
@@ -37,12 +38,18 @@ pub(super) struct VolumeRecord {
     pub id: VolumeId,
     /// The backends' URLs by id, without their sources of credentials.
     pub backends: BTreeMap<String, String>,
+    /// A checkpoint that lists these backends. A node with a later one knows better.
+    #[serde(default)]
+    pub sequence: u64,
 }
 
 impl VolumeRecord {
-    pub fn new(id: VolumeId, specs: &[BackendSpec]) -> Self {
-        let public = |spec: &BackendSpec| (spec.id.to_string(), spec.without_auth().url);
-        Self { id, backends: specs.iter().map(public).collect() }
+    /// Writes a checkpoint, and describes the volume as of it.
+    pub fn of(volume: &Volume) -> Result<Self> {
+        let backends = public_urls(&volume.registry.specs());
+        volume.events.flush();
+        let sequence = volume.checkpointer.write_local().map_err(failed)?;
+        Ok(Self { id: volume.identity.id, backends, sequence })
     }
 }
 

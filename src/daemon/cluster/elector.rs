@@ -22,10 +22,11 @@ use crate::daemon::state::DaemonState;
 use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::{ClusterNode, ClusterRole, NodeState};
 use crate::protocol::operations::status::report::VolumeState;
-use crate::replication::Follower;
+use crate::replication::{Follower, Tombstone};
 use crate::runtime::Shutdown;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::SHARED_TTL;
+use crate::volume::backend::membership::public_urls;
 use crate::volume::follow::handover::Standing;
 use crate::volume::safety::Assessor;
 use crate::volume::startup::NodeOptions;
@@ -120,6 +121,9 @@ impl Elector {
             return self.switch(&volume, NodeOptions::default()).map(drop);
         }
         let view = node.view();
+        if let Some(record) = newer_backends(&view, &volume) {
+            volume.learn_backends(&record.backends, record.sequence)?;
+        }
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
         progress.vacant = is_vacant.then(|| match progress.vacant {
             Some((epoch, since)) if epoch == view.epoch => (epoch, since),
@@ -167,6 +171,14 @@ impl Elector {
     fn campaign(&self, progress: &mut Progress, view: &View, volume: &Volume) -> Result<()> {
         let (node, force) = (&self.node, view.successor.as_ref().is_some_and(|one| one.force));
         let highest = volume.check_backends(force).map_err(cannot_lead)?;
+        let is_reachable =
+            |id: &String| id.parse().is_ok_and(|id| volume.registry.get(&id).is_some());
+        if force
+            && newer_backends(view, volume)
+                .is_some_and(|one| !one.backends.keys().any(is_reachable))
+        {
+            return Err(cannot_lead(failed(Tombstone::ONLY_REMOVED)));
+        }
         let Some(lease) = node.valid_lease() else { return Ok(()) };
         let epoch = view.epoch.max(highest) + 1;
         let leader = Leader { node: node.id.clone(), epoch };
@@ -232,9 +244,9 @@ impl Elector {
             volume.checkpointer.reconcile_all(Duration::ZERO);
         }
         progress.conflicts = announced;
-        let record = VolumeRecord::new(volume.identity.id, &volume.registry.specs());
-        if view.volume.as_ref() != Some(&record) {
-            node.bridge.block_on(node.directory.set_volume(&view, &record))?;
+        let backends = public_urls(&volume.registry.specs());
+        if view.volume.as_ref().is_none_or(|known| known.backends != backends) {
+            node.bridge.block_on(node.directory.set_volume(&view, &VolumeRecord::of(volume)?))?;
         }
         // With a lease but without its backends, a leader blocks all writes.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
@@ -355,4 +367,11 @@ fn cannot_lead(error: Error) -> Error {
         ""
     };
     Error::new(error.code, format!("cannot lead: {error}{hint}"))
+}
+
+/// Returns etcd's list of backends, if it is newer than the list of a node that does not lead.
+fn newer_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v VolumeRecord> {
+    view.volume
+        .as_ref()
+        .filter(|record| record.id == volume.identity.id && volume.is_before(record.sequence))
 }

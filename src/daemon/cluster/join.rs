@@ -8,13 +8,14 @@ use super::etcd_members::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use crate::backends::BackendSpec;
-use crate::config::{LocalChange, Settings};
+use crate::config::{Config, LocalChange, Settings};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown};
 use crate::types::Suggestion;
 use crate::types::error::{Result, busy, failed, usage};
 use crate::volume::backend::keys::{Ask, key_files};
 use crate::volume::follow::create::{create_follower, set_credentials};
+use crate::volume::follow::settings::listed_backends;
 use crate::volume::identity::Identity;
 use crate::volume::recovery::existing_volumes;
 use crate::volume::startup::{Intent, StartOptions};
@@ -63,6 +64,7 @@ impl Joining<'_> {
                     self.load(volume)?;
                 }
                 check_volume(&view, name, Identity::load(dir)?.id)?;
+                self.add_missed_backends(volume)?;
                 return set_credentials(dir, self.backends);
             }
             if was_member {
@@ -102,6 +104,21 @@ impl Joining<'_> {
         result
     }
 
+    /// Accepts the credentials of a backend that was added while this node was down.
+    fn add_missed_backends(&self, volume: &VolumeRecord) -> Result<()> {
+        let mut specs = Settings::load(self.dir).map_err(usage)?.config.backends;
+        for given in self.backends.iter().flat_map(|url| BackendSpec::parse(url, &[])) {
+            if let Some(listed) =
+                listed_backends(&volume.backends).find(|one| one.is_same_place(&given))
+                && specs.iter().all(|own| own.id != listed.id && !own.is_same_place(&listed))
+            {
+                specs.push(listed);
+                Config::set_backends(self.dir, &specs).map_err(failed)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if a new volume would be created beside an existing one. That one is not loaded,
     /// because it may be in use under another cluster's name.
     fn refuse_second_volume(&self) -> Result<()> {
@@ -138,19 +155,17 @@ impl Joining<'_> {
             if self.start.intent == Intent::TakeOver { Intent::TakeOver } else { Intent::Own };
         let start = StartOptions { intent, ..self.start.clone() };
         let volume = Volume::start(self.dir, &VolumeMode::default(), &start)?;
-        let record = VolumeRecord::new(volume.identity.id, &volume.registry.specs());
+        let record = VolumeRecord::of(&volume);
         let written = volume.checkpointer.checkpoint(false).map_err(failed);
-        Ok(volume.close().and(Ok(written?)).map(|_| record)?)
+        volume.close()?;
+        written.and(record)
     }
 
     /// Creates a follower's folder from the first of the volume's backends that works.
     fn load(&self, volume: &VolumeRecord) -> Result<()> {
         let mut urls = self.backends.to_vec();
         let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
-        for (id, url) in &volume.backends {
-            let Ok(id) = id.parse() else { continue };
-            // Whoever can write to etcd must not choose the credentials that this node sends.
-            let spec = BackendSpec { id, url: url.clone() }.without_auth();
+        for spec in listed_backends(&volume.backends) {
             if !given.iter().any(|own| own.is_same_place(&spec)) {
                 urls.push(spec.url);
             }

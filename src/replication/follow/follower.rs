@@ -22,7 +22,7 @@ use crate::metadata::checkpoint::{
 use crate::metadata::{MetadataError, Namespace, Note};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Head, Version};
+use crate::replication::history::{Head, Tombstone, Version};
 use crate::replication::journal::record::{Header, Record};
 use crate::replication::recovery::survey::ranked;
 use crate::runtime::{Bridge, failpoint, in_parallel};
@@ -181,6 +181,15 @@ impl Follower {
         self.tail.lock().is_finished
     }
 
+    /// Returns the tombstones that were found since the last call.
+    pub fn take_tombstones(&self) -> Vec<(BackendId, Tombstone)> {
+        let tail = self.tail.lock();
+        tail.cursors
+            .iter()
+            .filter_map(|(id, one)| Some((id.clone(), one.lock().tombstone.take()?)))
+            .collect()
+    }
+
     pub fn patched_files(&self) -> PatchedFiles {
         self.tail.lock().files.clone()
     }
@@ -297,10 +306,15 @@ impl Follower {
         let read = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
             cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool)
         };
-        let (mut sources, mut failure) = (Vec::new(), None);
+        let mut sources = Vec::new();
+        let mut failure = None;
+        let mut has_current = false;
         for ((id, backend), result) in poll.backends.iter().zip(in_parallel(poll.backends, read)) {
             match result {
-                Ok(()) => sources.push(source(backend)),
+                Ok(()) => {
+                    sources.push(source(backend));
+                    has_current |= cursors[id].lock().tombstone.is_none();
+                }
                 Err(error) => {
                     (poll.failed)(id, &error);
                     failure = Some(error);
@@ -311,6 +325,9 @@ impl Follower {
         match failure {
             Some(error) if poll.is_final || sources.is_empty() => Err(error),
             None if sources.is_empty() => Err(none()),
+            _ if !has_current => {
+                Err(BackendError::new(ErrorKind::Unavailable, Tombstone::ONLY_REMOVED).into())
+            }
             _ => Ok(sources),
         }
     }

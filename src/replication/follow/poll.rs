@@ -10,7 +10,7 @@ use super::spool::RecordSpool;
 use crate::backends::{BackendError, ErrorKind, JournalMode};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
-use crate::replication::history::{Head, Heads, manifest_names, manifest_prefix};
+use crate::replication::history::{Head, Heads, Tombstone, manifest_names, manifest_prefix};
 use crate::replication::journal::reader::batch_len;
 use crate::replication::journal::segments::{Segment, parse_listing};
 use crate::replication::ownership::Claims;
@@ -34,6 +34,7 @@ pub(super) struct BackendCursor {
     named: Option<Cid>,
     /// The newest intact manifest.
     pub head: Option<Head>,
+    pub tombstone: Option<Tombstone>,
     /// The session that owned the backend after the last news was read.
     pub owner: Option<String>,
     /// News was read, and `owner` is older than that.
@@ -61,6 +62,7 @@ impl BackendCursor {
         let (segments, names) =
             listed.map_err(|late| BackendError::new(ErrorKind::Timeout, late.to_string()))??;
         self.read_segments(source, parse_listing(segments, volume), spool)?;
+        self.tombstone = Tombstone::read(source, &volume, &names)?;
         let named = manifest_names(&volume, &names).last().map(|(_, id)| *id);
         if named != self.named {
             self.owner_is_stale = true;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::tombstone::Tombstone;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::Manifest;
@@ -162,13 +163,18 @@ pub(crate) struct Heads {
     pub newest: Option<Head>,
     /// Diverged heads that a writer preserved, by name.
     pub conflicts: Vec<(String, Head)>,
+    pub tombstone: Option<Tombstone>,
 }
 
 impl Heads {
     pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self> {
         let (manifests, conflicts) =
             source.names_of_both(&manifest_prefix(volume), &conflict_prefix(volume))?;
-        let mut heads = Self { names: manifest_names(volume, &manifests), ..Self::default() };
+        let mut heads = Self {
+            names: manifest_names(volume, &manifests),
+            tombstone: Tombstone::read(source, volume, &manifests)?,
+            ..Self::default()
+        };
         for (_, id) in heads.names.iter().rev() {
             heads.newest = Head::read_if_intact(source, id)?;
             if heads.newest.is_some() {

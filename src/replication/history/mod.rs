@@ -7,6 +7,7 @@
 
 mod conflicts;
 mod heads;
+mod tombstone;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,6 +19,7 @@ pub(super) use self::conflicts::id_of as conflict_id;
 pub(crate) use self::conflicts::{Conflict, Conflicts};
 pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
 pub(super) use self::heads::{conflict_prefix, manifest_names, manifest_prefix, volume_of};
+pub(crate) use self::tombstone::Tombstone;
 use super::checkpoint::local_manifests::{newest_local, newest_number};
 use super::error::ReplicationError;
 use crate::metadata::checkpoint::Manifest;

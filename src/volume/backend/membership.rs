@@ -1,15 +1,25 @@
 //! Removes a backend from the configuration and the metadata.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use crate::backends::BackendSpec;
 use crate::config::Config;
 use crate::metadata::{EventKind, Namespace};
-use crate::replication::{Events, Registry};
-use crate::runtime::failpoint;
-use crate::types::BackendId;
+use crate::replication::{Checkpointer, Events, Registry, Tombstone};
+use crate::runtime::{Bridge, failpoint};
 use crate::types::error::{Result, failed};
+use crate::types::{BackendId, VolumeId};
 use crate::volume::handle::Volume;
+
+const TOMBSTONE_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Returns the backends' URLs by id, without their sources of credentials.
+pub(crate) fn public_urls(specs: &[BackendSpec]) -> BTreeMap<String, String> {
+    specs.iter().map(|spec| (spec.id.to_string(), spec.without_auth().url)).collect()
+}
 
 /// The components needed to remove a backend. They stay open until this value is dropped.
 pub(crate) struct Membership {
@@ -17,6 +27,9 @@ pub(crate) struct Membership {
     pub namespace: Arc<Namespace>,
     pub registry: Arc<Registry>,
     pub events: Events,
+    checkpointer: Arc<Checkpointer>,
+    bridge: Bridge,
+    volume: VolumeId,
 }
 
 impl Membership {
@@ -26,7 +39,24 @@ impl Membership {
             namespace: Arc::clone(&volume.namespace),
             registry: Arc::clone(&volume.registry),
             events: volume.events.clone(),
+            checkpointer: Arc::clone(&volume.checkpointer),
+            bridge: volume.bridge.clone(),
+            volume: volume.identity.id,
         }
+    }
+
+    /// Tells the machines that know only this backend where the volume continues.
+    fn write_tombstone(&self, id: &BackendId) -> Result<()> {
+        let Some(backend) = self.registry.get(id).filter(|one| !one.capabilities().read_only)
+        else {
+            return Ok(());
+        };
+        let mut backends = public_urls(&self.registry.specs());
+        let url = backends.remove(id.as_str()).unwrap_or_default();
+        let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        let tombstone = Tombstone { sequence, url, backends };
+        let write = tombstone.write(backend.as_ref(), &self.volume);
+        self.bridge.wait_unless_stalled(TOMBSTONE_DEADLINE, write).map_err(failed)?.map_err(failed)
     }
 
     /// Removes a backend from the volume.
@@ -34,6 +64,9 @@ impl Membership {
     /// A crash may leave rows that refer to the backend. They are ignored, and `add` clears them
     /// before it reuses the id.
     pub fn forget(&self, id: &BackendId) -> Result<()> {
+        if let Err(error) = self.write_tombstone(id) {
+            tracing::warn!(%error, backend = %id, "cannot mark the backend as removed");
+        }
         let _alone = self.registry.arrange();
         let mut specs = self.registry.specs();
         specs.retain(|spec| spec.id != *id);

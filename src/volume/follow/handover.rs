@@ -45,8 +45,18 @@ impl Volume {
         }
     }
 
-    fn survey(&self) -> Survey {
-        Survey::run(self.identity.id, &self.registry.reachable(), &self.bridge, SURVEY_DEADLINE)
+    /// Surveys the backends, and adds those that the tombstones of removed ones name.
+    fn survey(&self) -> Result<Survey> {
+        let survey = Survey::run(
+            self.identity.id,
+            &self.registry.reachable(),
+            &self.bridge,
+            SURVEY_DEADLINE,
+        );
+        for one in survey.backends.iter().filter(|_| self.registry.is_passive()) {
+            one.heads.tombstone.iter().try_for_each(|found| self.leave_removed(&one.id, found))?;
+        }
+        Ok(survey)
     }
 
     /// Returns the highest epoch on the backends.
@@ -54,7 +64,7 @@ impl Volume {
     /// # Errors
     /// `Degraded` if this node could not lead, because a backend is unreachable.
     pub(crate) fn check_backends(&self, force: bool) -> Result<u64> {
-        let survey = self.survey();
+        let survey = self.survey()?;
         require_backends(&survey, &self.registry.specs(), force).map_err(|failure| {
             let statuses = self.registry.statuses().into_iter();
             let mut missing =
@@ -69,7 +79,7 @@ impl Volume {
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
     pub(crate) fn compare_standby(&self) -> Result<Standing> {
-        let mut survey = self.survey();
+        let mut survey = self.survey()?;
         require_backends(&survey, &self.registry.specs(), true)?;
         if survey.is_within(&self.checkpointer.history()) {
             return Ok(Standing::Current);
@@ -80,6 +90,7 @@ impl Volume {
             Relation::Known => Ok(Standing::Current),
             Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
             Relation::Diverged => {
+                survey.backends.retain(|one| one.heads.tombstone.is_none());
                 for one in &mut survey.backends {
                     let specs = self.registry.specs();
                     if let Some(spec) = specs.iter().find(|spec| spec.id == one.id) {

@@ -6,5 +6,5 @@
 
 pub(crate) mod create;
 pub(crate) mod handover;
-pub(super) mod settings;
+pub(crate) mod settings;
 mod tail;

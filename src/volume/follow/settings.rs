@@ -1,5 +1,6 @@
 //! Copies the writer's policies and backends from a manifest into a follower's `cairn.toml`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::backends::BackendSpec;
@@ -34,9 +35,7 @@ pub(crate) fn adopt_settings(
     if reachable.iter().any(is_listed) {
         specs.retain(|spec| is_listed(&spec.id));
     }
-    for (id, url) in &manifest.backends {
-        let Ok(id) = id.parse() else { continue };
-        let listed = BackendSpec { id, url: url.clone() }.without_auth();
+    for listed in listed_backends(&manifest.backends) {
         match specs.iter_mut().find(|known| known.id == listed.id || known.is_same_backend(&listed))
         {
             Some(known) if listed.is_encrypted() => *known = known.encrypted(),
@@ -48,4 +47,13 @@ pub(crate) fn adopt_settings(
         Config::set_backends(dir, &specs).map_err(failed)?;
     }
     Ok(Settings::load(dir).map_err(failed)?.config)
+}
+
+/// Parses the writer's list of backends, which must not choose the credentials that this node sends.
+pub(crate) fn listed_backends(
+    urls: &BTreeMap<String, String>,
+) -> impl Iterator<Item = BackendSpec> {
+    urls.iter().filter_map(|(id, url)| {
+        Some(BackendSpec { id: id.parse().ok()?, url: url.clone() }.without_auth())
+    })
 }

@@ -1,9 +1,14 @@
 //! Updates the tree of an open follower.
 
-use super::settings::adopt_settings;
-use crate::backends::{BackendError, ErrorKind};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::settings::{adopt_settings, listed_backends};
+use crate::backends::{BackendError, BackendSpec, ErrorKind};
+use crate::config::Config;
 use crate::metadata::BackendRecord;
-use crate::replication::{Head, Poll, ReplicationError, TreeReader};
+use crate::replication::{Head, Poll, ReplicationError, Tombstone, TreeReader};
+use crate::runtime::Worker;
 use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, counted};
 use crate::volume::handle::Volume;
@@ -51,6 +56,9 @@ impl Volume {
             let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();
             self.adopt(&head, &reachable)?;
         }
+        for (id, tombstone) in follower.take_tombstones() {
+            self.leave_removed(&id, &tombstone)?;
+        }
         updated.map_err(failed)
     }
 
@@ -83,16 +91,76 @@ impl Volume {
         for gone in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id)) {
             self.registry.remove(&gone.id);
         }
+        self.checkpointer.show(head);
         for spec in config.backends {
-            // The next probe opens it.
-            let closed = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
-            match known.iter().find(|old| old.id == spec.id) {
-                Some(old) if old.is_encrypted() == spec.is_encrypted() => {}
-                Some(_) => self.registry.change(spec, closed),
-                None => self.registry.add(spec, BackendRecord::default(), closed),
+            let old = known.iter().find(|old| old.id == spec.id);
+            if old.is_none_or(|old| old.is_encrypted() != spec.is_encrypted()) {
+                self.attach(spec);
             }
         }
-        self.checkpointer.show(head);
+        Ok(())
+    }
+
+    /// Adds or replaces a backend of this session, and opens it in the background.
+    fn attach(&self, spec: BackendSpec) {
+        let id = spec.id.clone();
+        let closed = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
+        if self.registry.contains(&id) {
+            self.registry.change(spec, closed);
+        } else {
+            self.registry.add(spec, BackendRecord::default(), closed);
+        }
+        let replicator = Arc::clone(&self.replicator);
+        if let Err(error) = Worker::new("cairn-attach").run(move || replicator.probe_now(&id)) {
+            tracing::debug!(%error, "the next probe opens the new backend");
+        }
+    }
+
+    /// Returns whether this tree's last checkpoint is older than the writer's checkpoint `sequence`.
+    pub(crate) fn is_before(&self, sequence: u64) -> bool {
+        self.checkpointer.newest().is_none_or(|(manifest, _)| manifest.sequence < sequence)
+    }
+
+    /// Adds those of the writer's `backends` that this node lacks, unless it has checkpoint
+    /// `sequence`. The writer's next checkpoint removes the obsolete ones.
+    pub(crate) fn learn_backends(
+        &self,
+        backends: &BTreeMap<String, String>,
+        sequence: u64,
+    ) -> Result<()> {
+        let _alone = self.registry.arrange();
+        for listed in listed_backends(backends).filter(|_| self.is_before(sequence)) {
+            let mut specs = self.registry.specs();
+            if specs.iter().all(|known| known.id != listed.id && !known.is_same_backend(&listed)) {
+                tracing::info!(backend = %listed.id, "the volume has a new backend");
+                specs.push(listed.clone());
+                Config::set_backends(&self.dir, &specs).map_err(failed)?;
+                self.attach(listed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the backends that have replaced a removed one.
+    pub(super) fn leave_removed(&self, id: &BackendId, tombstone: &Tombstone) -> Result<()> {
+        let next = tombstone.sequence.saturating_add(1);
+        if self.is_before(next) {
+            return self.learn_backends(&tombstone.backends, next);
+        }
+        // The writer may have given the id to another backend.
+        let _alone = self.registry.arrange();
+        let Some((manifest, _)) = self.checkpointer.newest() else { return Ok(()) };
+        let removed = BackendSpec { id: id.clone(), url: tombstone.url.clone() };
+        let mut specs = self.registry.specs();
+        if let Some(listed) = listed_backends(&manifest.backends).find(|one| one.id == *id)
+            && let Some(own) = specs.iter_mut().find(|one| one.id == *id)
+            && !listed.is_same_place(&removed)
+            && !listed.is_same_place(own)
+        {
+            own.clone_from(&listed);
+            Config::set_backends(&self.dir, &specs).map_err(failed)?;
+            self.attach(listed);
+        }
         Ok(())
     }
 }

@@ -1,0 +1,63 @@
+//! The mark that a writer leaves on a backend when it removes it from the volume.
+//!
+//! Its name, `manifest-<sequence>-removed`, is listed with the manifests, so looking for it costs no
+//! request. A later manifest cancels it: the backend was added again, or the removal was interrupted.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::heads::{manifest_names, manifest_prefix};
+use crate::backends::{Backend, ErrorKind};
+use crate::replication::checkpoint::transfer::{Source, is_damage};
+use crate::replication::error::Result;
+use crate::types::{Block, Cid, VolumeId};
+
+const SUFFIX: &str = "-removed";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Tombstone {
+    /// The writer's last checkpoint before the removal.
+    pub sequence: u64,
+    /// The writer's URL of the removed backend.
+    pub url: String,
+    /// The URLs of the remaining backends by id, without credentials.
+    pub backends: BTreeMap<String, String>,
+}
+
+impl Tombstone {
+    pub const ONLY_REMOVED: &str = "every reachable backend has been removed from the volume";
+
+    /// Reads the tombstone in a listing of manifest names, unless it is cancelled.
+    pub fn read(
+        source: &Source<'_>,
+        volume: &VolumeId,
+        names: &[(String, Cid)],
+    ) -> Result<Option<Self>> {
+        let prefix = manifest_prefix(volume);
+        let parse = |(name, id): &(String, Cid)| {
+            Some((name.strip_prefix(&prefix)?.strip_suffix(SUFFIX)?.parse::<u64>().ok()?, *id))
+        };
+        let Some((sequence, id)) = names.iter().filter_map(parse).max() else { return Ok(None) };
+        if manifest_names(volume, names).last().is_some_and(|(newest, _)| *newest > sequence) {
+            return Ok(None);
+        }
+        // The name alone says that the backend is out of date.
+        let stored = match source.block(&id) {
+            Err(error) if is_damage(&error) => Self::default(),
+            bytes => serde_json::from_slice(&bytes?).unwrap_or_default(),
+        };
+        Ok(Some(Self { sequence, ..stored }))
+    }
+
+    pub async fn write(&self, backend: &dyn Backend, volume: &VolumeId) -> Result<()> {
+        let block = Block::raw(serde_json::to_vec(self).map_err(std::io::Error::other)?.into());
+        match backend.put(&block).await {
+            Err(error) if error.kind != ErrorKind::Full => return Err(error.into()),
+            _ => {}
+        }
+        let name = format!("{}{:020}{SUFFIX}", manifest_prefix(volume), self.sequence);
+        Ok(backend.put_name(&name, &block.cid).await?)
+    }
+}
