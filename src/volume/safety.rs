@@ -69,6 +69,10 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
 /// Starts the subject of the alarm for a backup target whose locks were not renewed.
 pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
 
+/// The subjects of a cluster's alarms.
+const NO_LEADER: &str = "no_leader";
+const NO_SUCCESSOR: &str = "no_successor";
+
 /// A follower whose updates have failed for this long is `behind`.
 const STALE_AFTER_MS: u64 = 15_000;
 /// Maximum number of queue entries that one `cairn status` reads.
@@ -113,6 +117,9 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if alarm.subject.starts_with(BACKUP_LOCK_ALARM) {
         return "fix the cause, then run `cairn backup renew --from URL`; --stop ends its renewals"
             .to_owned();
+    }
+    if [NO_LEADER, NO_SUCCESSOR].contains(&alarm.subject.as_str()) {
+        return format!("{} shows the state of each node", Suggestion::cairn("cluster status"));
     }
     if let Some((id, topic)) = notice_of(alarm) {
         return topic.advice().replace(" ID", &format!(" {id}"));
@@ -283,9 +290,10 @@ impl Assessor {
                 format!("This mount may lack the writer's changes: {problem}."),
             );
         }
+        let leaderless = self.registry.peers().and_then(|peers| peers.leader_problem());
         if self.vfs.base.access.is_frozen() {
-            let detail = "This node is not its cluster's leader, and does not follow one yet.";
-            add(ConditionKind::Behind, detail.to_owned());
+            let standby = "This node is not its cluster's leader, and does not follow one yet";
+            add(ConditionKind::Behind, format!("{}.", leaderless.as_deref().unwrap_or(standby)));
         }
         let unreplayed = match following {
             Some(_) => Ok(0),
@@ -356,6 +364,7 @@ impl Assessor {
                 public_backends.push(spec.id.to_string());
             }
         }
+        warnings.extend(leaderless.filter(|_| following.is_some()));
         let notices = self.registry.notices().into_iter();
         let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
         warnings.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
@@ -464,6 +473,13 @@ impl Assessor {
             let delay = if delayed { delay } else { Duration::ZERO };
             events.observe(kind, condition.as_str(), cause, delay);
         }
+        let peers = self.registry.peers();
+        let problems = peers.map(|peers| [peers.leader_problem(), peers.successor_problem()]);
+        for (subject, cause) in
+            [NO_LEADER, NO_SUCCESSOR].into_iter().zip(problems.unwrap_or_default())
+        {
+            events.observe(AlarmKind::BelowMin, subject, cause.as_deref(), delay);
+        }
         self.observe_notices(events);
     }
 
@@ -491,7 +507,7 @@ pub(crate) fn following(follower: &Follower) -> Following {
     Following { sequence: progress.sequence(), lag_ms, problem: progress.problem }
 }
 
-fn stale_cause(following: &Following) -> Option<&String> {
+pub(super) fn stale_cause(following: &Following) -> Option<&String> {
     following.problem.as_ref().filter(|_| following.lag_ms.is_none_or(|lag| lag >= STALE_AFTER_MS))
 }
 

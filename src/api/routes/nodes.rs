@@ -68,7 +68,7 @@ pub(super) struct ListedNode {
 }
 
 fn listed(node: ClusterNode) -> Result<ListedNode> {
-    let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem } = node;
+    let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem, .. } = node;
     let backend = decode(json!({
         "id": id,
         "kind": "cluster",

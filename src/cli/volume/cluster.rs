@@ -23,7 +23,7 @@ pub(crate) enum ClusterVerb {
     Status {
         #[command(flatten)]
         target: MountOrVolume,
-        /// Exit with 4 unless there is a leader, and every node responds and is ok.
+        /// Exit with 4 unless there is a leader, every node is ok, and every master and worker can lead.
         #[arg(long)]
         check: bool,
     },
@@ -105,7 +105,10 @@ fn first_problem(status: &ClusterStatus) -> Option<String> {
         format!("node \"{}\" is {state}", printable(&node.id))
     });
     let leaderless = status.leader.is_none().then(|| "the cluster has no leader".to_owned());
-    status.etcd_error.clone().or(leaderless).or(unhealthy)
+    let unable = status.nodes.iter().find_map(|node| {
+        Some(printable(&format!("node \"{}\" cannot lead: {}", node.id, node.obstacle.as_ref()?)))
+    });
+    status.etcd_error.clone().or(leaderless).or(unhealthy).or(unable)
 }
 
 fn describe(status: &ClusterStatus) -> Vec<String> {
@@ -123,8 +126,10 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
     lines.extend(
         status.etcd_error.iter().map(|error| format!("This node holds no lease: {error}.")),
     );
-    let mut table = Table::new(&["NODE", "ROLE", "STATE", "HEALTH", "LAG", "EPOCH", "ADDRESS"])
-        .right_align(&[4, 5]);
+    lines.extend(status.failover_sentence().map(|text| printable(&text)));
+    let mut table =
+        Table::new(&["NODE", "ROLE", "STATE", "HEALTH", "LAG", "EPOCH", "ADDRESS", "CAN LEAD"])
+            .right_align(&[4, 5]);
     for node in &status.nodes {
         let own = if node.id == status.node { " (this)" } else { "" };
         table.row(vec![
@@ -135,13 +140,15 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
             or_dash(node.lag_ms.filter(|_| node.state != NodeState::Leader).map(lag_text)),
             or_dash(node.epoch),
             or_dash(node.address.as_ref()),
+            or_dash(node.can_lead_text()),
         ]);
     }
     lines.push(String::new());
     lines.extend(table.lines());
-    let problems = status.nodes.iter().filter_map(|node| {
-        Some(format!("{}: {}", printable(&node.id), printable(node.problem.as_ref()?)))
-    });
+    let problems = status
+        .nodes
+        .iter()
+        .flat_map(|node| node.remarks().map(|remark| printable(&format!("{}: {remark}", node.id))));
     let problems: Vec<String> = problems.collect();
     lines.extend((!problems.is_empty()).then(String::new));
     lines.extend(problems);

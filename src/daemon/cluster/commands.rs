@@ -57,6 +57,18 @@ impl Node {
         }
     }
 
+    /// Notes whether a leader has lost all of its possible successors.
+    pub(super) fn check_successors(&self) {
+        let view = self.view();
+        let is_other =
+            |(id, role): (&String, &ClusterRole)| *id != self.id && *role != ClusterRole::Leecher;
+        let is_alone = self.leading_epoch().is_some()
+            && view.nodes.iter().any(is_other)
+            && self.status().successors().is_empty();
+        let problem = "No other node could take over from the leader";
+        *self.successor_problem.lock() = is_alone.then(|| problem.to_owned());
+    }
+
     /// Returns a current view, and the name of the node that a command is for.
     fn resolve(&self, node: Option<String>) -> Result<(Arc<View>, String)> {
         let (view, id) = (self.bridge.block_on(self.refresh())?, node.unwrap_or(self.id.clone()));

@@ -32,6 +32,8 @@ use crate::volume::safety::Assessor;
 use crate::volume::startup::NodeOptions;
 use crate::volume::{Volume, record_event};
 
+const CHECK: PeerRequest = PeerRequest::CheckCandidate { force: false };
+const NO_LEASE: &str = "it holds no lease in etcd";
 const TICK: Duration = Duration::from_millis(50);
 /// The head start of a master in an election.
 const WORKER_DELAY: Duration = Duration::from_millis(1500);
@@ -41,7 +43,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval at which a standby reads the backends, and a leader checks on its uploads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the elector remembers between its steps. Its lock is held during every change of session.
+/// How long a leader may be unable to write before it looks for a successor. Eviction may free its
+/// disk meanwhile.
+const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The state of the elector between its steps. Its lock is held during every change of session.
 #[derive(Default)]
 struct Progress {
     /// The epoch of the last leader, and since when there has been none.
@@ -51,6 +57,8 @@ struct Progress {
     failed: Option<Instant>,
     /// When this node last stopped accepting writes.
     frozen: Option<Instant>,
+    /// Since when this leader cannot write, or when it last found no successor.
+    blocked: Option<Instant>,
     /// The conflicts that members have announced during this term.
     conflicts: BTreeSet<String>,
     /// The mount is ending, so the session stays as it is.
@@ -158,6 +166,10 @@ impl Elector {
         if let Some(successor) = &view.successor {
             return successor.node == node.id;
         }
+        // It still leads if no other node does, so that the user can remove the obstacle.
+        if !node.candidates().is_empty() && volume.disk_obstacle().is_some() {
+            return since.elapsed() >= WORKER_DELAY * 2;
+        }
         // A standby may have changes that are on no backend, which another leader would make a conflict.
         let has_master = view.members.values().any(|member| member.role == ClusterRole::Master);
         let is_preferred = role == ClusterRole::Master || !has_master || volume.follower.is_none();
@@ -253,7 +265,7 @@ impl Elector {
             || volume.registry.reachable().is_empty();
         if is_stalled
             && volume.check_backends(true).is_err()
-            && let Some(peer) = self.find_candidate()
+            && let Some(peer) = self.find_candidate(&CHECK)
         {
             tracing::warn!(successor = peer.id, "cut off from the backends; stepping down");
             return self.step_down(
@@ -262,13 +274,40 @@ impl Elector {
                 &Successor { node: peer.id.clone(), force: false },
             );
         }
-        Ok(())
+        self.yield_if_blocked(progress, volume)
     }
 
-    /// Returns another node that could lead.
-    fn find_candidate(&self) -> Option<Arc<Peer>> {
-        let (peers, check) = (self.node.candidates(), PeerRequest::CheckCandidate { force: false });
-        let checks = peers.iter().map(|peer| peer.call::<()>(&check, CANDIDATE_TIMEOUT));
+    /// Hands over if this leader's disk or credentials have stopped its writes.
+    fn yield_if_blocked(&self, progress: &mut Progress, volume: &Volume) -> Result<()> {
+        let Some(cause) = write_obstacle(volume) else {
+            progress.blocked = None;
+            return Ok(());
+        };
+        if progress.blocked.get_or_insert_with(Instant::now).elapsed() < BLOCKED_PATIENCE {
+            return Ok(());
+        }
+        progress.blocked = None;
+        let is_refused = volume.is_refused_by_backends();
+        // A disk that is full of pending uploads empties by itself, and only it has that data.
+        if !is_refused && volume.local_only_files() > 0 {
+            return Ok(());
+        }
+        let Some(peer) =
+            self.find_candidate(if is_refused { &PeerRequest::CheckWrites } else { &CHECK })
+        else {
+            return Ok(());
+        };
+        tracing::warn!(successor = peer.id, cause, "cannot write; stepping down");
+        if !is_refused && let Err(error) = volume.flush_for_successor() {
+            tracing::warn!(%error, "cannot upload every change before stepping down");
+        }
+        self.step_down(progress, volume, &Successor { node: peer.id.clone(), force: false })
+    }
+
+    /// Returns another node that passes `check`.
+    fn find_candidate(&self, check: &PeerRequest) -> Option<Arc<Peer>> {
+        let peers = self.node.candidates();
+        let checks = peers.iter().map(|peer| peer.call::<()>(check, CANDIDATE_TIMEOUT));
         let results = self.node.bridge.block_on(join_all(checks));
         peers.into_iter().zip(results).find_map(|(peer, result)| result.is_ok().then_some(peer))
     }
@@ -309,7 +348,7 @@ impl Elector {
     pub(super) fn leave(&self) -> Result<()> {
         let node = &self.node;
         if node.leading_epoch().is_some() {
-            let peer = self.find_candidate().ok_or_else(|| {
+            let peer = self.find_candidate(&CHECK).ok_or_else(|| {
                 let text = "no other node can take over from the leader\n\
                             hint: mount a worker first, or stop this node with `cairn umount`";
                 busy(text)
@@ -332,9 +371,11 @@ impl Elector {
     }
 
     pub(super) fn check_candidate(&self, force: bool) -> Result<()> {
-        let checked = match self.node.valid_lease() {
-            Some(_) => self.state.volume()?.check_backends(force).map(drop),
-            None => Err(busy("it holds no lease in etcd")),
+        let volume = self.state.volume()?;
+        let checked = match (self.node.valid_lease(), volume.disk_obstacle().filter(|_| !force)) {
+            (None, _) => Err(busy(NO_LEASE)),
+            (_, Some(obstacle)) => Err(busy(obstacle)),
+            _ => volume.check_backends(force).map(drop),
         };
         checked.map_err(|error| error.after(&format!("node \"{}\" cannot lead", self.node.id)))
     }
@@ -347,7 +388,16 @@ impl Elector {
         let state = node.state(&volume);
         let lag_ms = safety.following.and_then(|following| following.lag_ms);
         let unhealthy = (verdict.state != VolumeState::Ok).then_some(verdict.summary);
+        let is_electable = node.options.role != ClusterRole::Leecher;
+        let obstacle = match state {
+            _ if !is_electable => None,
+            NodeState::Leader => write_obstacle(&volume),
+            _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
+            _ => volume.failover_obstacle(),
+        };
         Ok(ClusterNode {
+            can_lead: Some(is_electable && obstacle.is_none()),
+            obstacle,
             id: node.id.clone(),
             role: node.options.role,
             state,
@@ -374,4 +424,11 @@ fn newer_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v VolumeRecor
     view.volume
         .as_ref()
         .filter(|record| record.id == volume.identity.id && volume.is_before(record.sequence))
+}
+
+/// Returns why a leader accepts no writes.
+fn write_obstacle(volume: &Volume) -> Option<String> {
+    let refusal =
+        volume.is_refused_by_backends().then(|| "the backends reject its writes".to_owned());
+    refusal.or_else(|| volume.disk_obstacle())
 }

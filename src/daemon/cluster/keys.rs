@@ -4,7 +4,6 @@
 //! missed that finds it by polling. Without a leader, the nodes ask each other: one that lacks the
 //! newest key cannot be elected.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,11 +15,9 @@ use super::peer::messages::PeerRequest;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::keyring::Keyring;
 use crate::backends::encryption::merge::Evidence;
-use crate::runtime::Worker;
 use crate::types::error::{Error, Result};
 use crate::volume::backend::keys::key_failure;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Covers a fetch, and the flush of the keyring on the node.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,20 +76,5 @@ impl Elector {
             self.state.volume()?.registry.activity().note();
         }
         Ok(())
-    }
-
-    /// Starts the thread that polls for keys until the node stops.
-    pub(super) fn follow_keys(self: &Arc<Self>) -> std::io::Result<()> {
-        let elector = Arc::downgrade(self);
-        let stop = self.node.stop.clone();
-        Worker::new("cairn-keys").run(move || {
-            while !stop.wait(POLL_INTERVAL)
-                && let Some(elector) = elector.upgrade()
-            {
-                if let Err(error) = elector.fetch_keys() {
-                    tracing::debug!(%error, "cannot fetch the cluster's keys; retrying");
-                }
-            }
-        })
     }
 }

@@ -73,6 +73,8 @@ pub(crate) struct Node {
     pub(super) term: Mutex<Option<Term>>,
     /// The last conflict that this node has uploaded.
     pub(super) conflict: Mutex<Option<String>>,
+    /// Why no other node could replace this leader, as of the last check.
+    pub(super) successor_problem: Mutex<Option<String>>,
     has_left: AtomicBool,
     pub(super) stop: Shutdown,
 }
@@ -99,6 +101,7 @@ impl Node {
             lease_error: Mutex::default(),
             term: Mutex::default(),
             conflict: Mutex::default(),
+            successor_problem: Mutex::default(),
             has_left: AtomicBool::new(false),
             stop: Shutdown::default(),
             options,
@@ -192,6 +195,19 @@ impl Node {
             (None, Some(_)) => NodeState::Follower,
             (None, None) => NodeState::Standby,
         }
+    }
+
+    pub(super) fn leader_problem(&self) -> Option<String> {
+        if self.has_left() {
+            return None;
+        }
+        if self.valid_lease().is_none() {
+            let cause = self.lease_error.lock().clone();
+            let cause = cause.as_deref().unwrap_or("etcd has not renewed it");
+            return Some(format!("This node has no lease, and knows of no leader: {cause}"));
+        }
+        let problem = "The cluster has no leader, so no node accepts writes";
+        self.view().leader.is_none().then(|| problem.to_owned())
     }
 
     pub(crate) fn has_left(&self) -> bool {

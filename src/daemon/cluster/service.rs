@@ -23,6 +23,7 @@ use crate::types::error::{ErrorCode, Result, failed};
 
 /// How long a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const PEER_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct ClusterService {
@@ -115,11 +116,31 @@ impl ClusterService {
         Ok(service)
     }
 
+    /// Starts a thread that runs `poll` periodically until the node stops.
+    fn repeat(&self, name: &'static str, poll: fn(&Elector) -> Result<()>) -> Result<()> {
+        let elector = Arc::downgrade(&self.elector);
+        let stop = self.elector.node.stop.clone();
+        let run = move || {
+            while !stop.wait(PEER_INTERVAL)
+                && let Some(elector) = elector.upgrade()
+            {
+                if let Err(error) = poll(&elector) {
+                    tracing::debug!(%error, worker = name, "cannot poll the other nodes; retrying");
+                }
+            }
+        };
+        Worker::new(name).run(run).map_err(failed)
+    }
+
     /// Starts to take part in elections, and waits briefly for a leader. Returns a description of
     /// the result for the user.
     pub fn start_elections(&self) -> Result<String> {
         let (elector, node) = (Arc::clone(&self.elector), &self.elector.node);
-        elector.follow_keys().map_err(failed)?;
+        self.repeat("cairn-keys", Elector::fetch_keys)?;
+        self.repeat("cairn-successors", |elector| {
+            elector.node.check_successors();
+            Ok(())
+        })?;
         Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
         let (start, role) = (Instant::now(), node.options.role);
         let outcome = loop {
@@ -129,7 +150,12 @@ impl ClusterService {
             match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
                 (NodeState::Leader, ..) => break "is the leader".to_owned(),
                 (NodeState::Follower, Some(leader), _) => {
-                    break format!("follows node \"{leader}\", and is read-only while it does");
+                    let obstacle = self.elector.describe()?.obstacle;
+                    let warning = obstacle.map(|cause| format!(". It cannot take over: {cause}"));
+                    break format!(
+                        "follows node \"{leader}\", and is read-only while it does{}",
+                        warning.unwrap_or_default()
+                    );
                 }
                 (_, _, Some(cause)) => break format!("is read-only for now: {cause}"),
                 _ if is_alone || start.elapsed() >= SETTLE_TIMEOUT => {

@@ -84,6 +84,14 @@ impl Peers for Workers {
         }
     }
 
+    fn leader_problem(&self) -> Option<String> {
+        self.node.leader_problem()
+    }
+
+    fn successor_problem(&self) -> Option<String> {
+        self.node.successor_problem.lock().clone()
+    }
+
     fn copies_of(&self, sequence: u64) -> WorkerCopies {
         self.copies.by_record.lock().get(&sequence).copied().unwrap_or_default()
     }

@@ -199,7 +199,9 @@ impl Registry {
     pub(crate) fn fence(&self, reason: String) -> bool {
         let first = self.gate.fenced.set(reason).is_ok();
         if first {
-            self.fleet.write().set_access(BackendAccess::Fenced);
+            // A cluster's next leader continues this history, and keeps its replicas.
+            let access = self.peers().map_or(BackendAccess::Fenced, |_| BackendAccess::Read);
+            self.fleet.write().set_access(access);
             self.activity.note();
         }
         first

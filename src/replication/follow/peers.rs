@@ -22,6 +22,12 @@ pub(crate) trait Peers: Send + Sync {
     /// Queues a journal record for every worker. Never blocks.
     fn send_record(&self, sequence: u64, record: &Bytes);
 
+    /// Describes why no node is known to accept writes.
+    fn leader_problem(&self) -> Option<String>;
+
+    /// On the leader, describes why no other node could replace it.
+    fn successor_problem(&self) -> Option<String>;
+
     fn copies_of(&self, sequence: u64) -> WorkerCopies;
 
     /// Returns a receiver that fires when [`Peers::copies_of`] may have changed.

@@ -108,7 +108,7 @@ impl Volume {
         }
     }
 
-    fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
+    pub(super) fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
         let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
         let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
         Ok(wrap::for_spec(backend, deadline, spec))
@@ -134,6 +134,11 @@ impl Volume {
         Duration::from_millis(safety.lag_ms)
     }
 
+    pub(crate) fn local_only_files(&self) -> u64 {
+        let coverage = self.namespace.holdings.coverage();
+        coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))
+    }
+
     /// Stops a leader's writes, and waits until the backends have all of them. After a failure, writes
     /// continue.
     pub(crate) fn flush_for_successor(&self) -> Result<()> {
@@ -148,10 +153,7 @@ impl Volume {
         self.vfs.base.access.set_frozen(true);
         let flush = || {
             self.vfs.commit_all().map_err(failed)?;
-            let local_only = || {
-                let coverage = self.namespace.holdings.coverage();
-                coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))
-            };
+            let local_only = || self.local_only_files();
             if !self.wait_until(UPLOAD_DEADLINE, || local_only() == 0) {
                 let files = counted(local_only(), "file is", "files are");
                 return Err(refusal(format!("{files} on no backend")));

@@ -6,5 +6,6 @@
 
 pub(crate) mod create;
 pub(crate) mod handover;
+mod readiness;
 pub(crate) mod settings;
 mod tail;

@@ -265,7 +265,7 @@ impl Monitor {
 
     fn check_below_min(&mut self) {
         let count = self.namespace.stats().pins_by_state[0];
-        let is_short = !self.awaits_disk(count) && count > 0;
+        let is_short = !self.awaits_disk(count) && count > 0 && !self.registry.is_following();
         let files = counted(count, "file has", "files have");
         let cause = is_short.then(|| format!("{files} fewer copies than the policy's minimum"));
         let after = Duration::from_secs(self.config.alarm_after_s);

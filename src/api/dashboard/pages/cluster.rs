@@ -46,20 +46,23 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
 }
 
 fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
-    let columns = ["Node", "Role", "State", "Health", "#Lag", "#Epoch", "#Actions"];
+    let columns = ["Node", "Role", "State", "Health", "Can lead", "#Lag", "#Epoch", "#Actions"];
     html! {
         @if let Some(leader) = &status.leader {
             p { "Cluster " strong { (status.name) } " is led by " strong { (leader) } ", in epoch " (status.epoch) "." }
         } @else {
             p.notice.bad { "Cluster " (status.name) " has no leader. Reads continue, and writes fail." }
         }
+        @if let Some(text) = status.failover_sentence() {
+            @if status.successors().is_empty() { p.notice.warn { (text) } } @else { p { (text) } }
+        }
         @if let Some(error) = &status.etcd_error { p.notice.bad { "This node holds no lease. " (sentence(error)) } }
         table.files {
-            (head(&columns[..if can_change { 7 } else { 6 }]))
+            (head(&columns[..if can_change { 8 } else { 7 }]))
             tbody { @for node in &status.nodes { (row(node, node.id == status.node, can_change)) } }
         }
         @for node in &status.nodes {
-            @if let Some(problem) = &node.problem { p.notice.warn { strong { (node.id) ": " } (sentence(problem)) } }
+            @for remark in node.remarks() { p.notice.warn { strong { (node.id) ": " } (sentence(&remark)) } }
         }
     }
 }
@@ -81,6 +84,7 @@ fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
             (cell("Health", html! {
                 @if let Some((style, word)) = node.health.map(volume_style) { (badge(style, word)) } @else { "–" }
             }))
+            (cell("Can lead", node.can_lead_text().unwrap_or("–")))
             (number("Lag", or_dash(lag)))
             (number("Epoch", or_dash(node.epoch.map(|epoch| epoch.to_string()))))
             @if can_change {

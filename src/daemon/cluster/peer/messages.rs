@@ -46,6 +46,8 @@ pub(crate) enum PeerRequest {
     State,
     /// Fails unless the node could lead.
     CheckCandidate { force: bool },
+    /// Like `CheckCandidate`, and also writes to each backend.
+    CheckWrites,
     /// Removes the node from the cluster.
     Leave,
     /// Returns the node's keyring, unless it has the fingerprint `known`.

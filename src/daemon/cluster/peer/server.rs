@@ -138,6 +138,14 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
         Ok(PeerRequest::CheckCandidate { force }) => {
             server.blocking(move |elector| encode(&elector.check_candidate(force)?)).await
         }
+        Ok(PeerRequest::CheckWrites) => {
+            server
+                .blocking(|elector| {
+                    elector.check_candidate(false)?;
+                    encode(&elector.state.volume()?.probe_writes()?)
+                })
+                .await
+        }
         Ok(PeerRequest::Leave) => server.blocking(|elector| encode(&elector.leave()?)).await,
         Ok(PeerRequest::Keyring { known }) => {
             server.blocking(move |elector| encode(&elector.keyring_unless(known.as_deref())?)).await

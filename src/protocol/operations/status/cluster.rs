@@ -68,13 +68,39 @@ pub(crate) struct ClusterNode {
     pub lag_ms: Option<u64>,
     /// Why the node is not healthy, cannot be elected or did not respond.
     pub problem: Option<String>,
+    /// Whether it could accept writes as the leader. Null for an older release.
+    pub can_lead: Option<bool>,
+    /// Why a master or worker that has responded could not.
+    pub obstacle: Option<String>,
 }
 
 impl ClusterNode {
+    pub fn can_lead_text(&self) -> Option<&'static str> {
+        self.can_lead.map(|can| if can { "yes" } else { "no" })
+    }
+
+    /// Returns its problem and its obstacle.
+    pub fn remarks(&self) -> impl Iterator<Item = String> {
+        let verb = if self.state == NodeState::Leader { "write" } else { "take over" };
+        let obstacle = self.obstacle.as_ref().map(|cause| format!("cannot {verb}: {cause}"));
+        self.problem.clone().into_iter().chain(obstacle)
+    }
+
     /// Describes a node that did not respond.
     pub fn silent(id: &str, role: ClusterRole, state: NodeState, problem: Option<String>) -> Self {
         let id = id.to_owned();
-        Self { id, role, state, address: None, health: None, epoch: None, lag_ms: None, problem }
+        Self {
+            id,
+            role,
+            state,
+            address: None,
+            health: None,
+            epoch: None,
+            lag_ms: None,
+            problem,
+            can_lead: Some(false),
+            obstacle: None,
+        }
     }
 }
 
@@ -93,6 +119,25 @@ pub(crate) struct ClusterStatus {
     pub etcd_error: Option<String>,
     /// All nodes that have joined and not left, by name.
     pub nodes: Vec<ClusterNode>,
+}
+
+impl ClusterStatus {
+    /// Returns the names of the nodes that could replace the leader.
+    pub fn successors(&self) -> Vec<&str> {
+        let others = self.nodes.iter().filter(|node| Some(&node.id) != self.leader.as_ref());
+        let able = others.filter(|node| node.can_lead.unwrap_or(node.role != ClusterRole::Leecher));
+        able.map(|node| node.id.as_str()).collect()
+    }
+
+    /// Returns a sentence that says whether a failover would work, if there is a leader.
+    pub fn failover_sentence(&self) -> Option<String> {
+        self.leader.as_ref().map(|_| match self.successors().as_slice() {
+            [] => "If the leader fails now, no node can take over.".to_owned(),
+            names => {
+                format!("If the leader fails now, \"{}\" can take over.", names.join("\" or \""))
+            }
+        })
+    }
 }
 
 /// Asks every node of the cluster for its state. The response is `None` outside a cluster.

@@ -293,7 +293,8 @@ impl Places {
         })
     }
 
-    fn with(
+    /// Counts the failure domains of `held` and of the locations that the policy and `counts` allow.
+    pub(crate) fn with(
         &self,
         held: &DomainSet,
         policy: &Policy,

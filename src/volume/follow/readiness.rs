@@ -1,0 +1,72 @@
+//! Tells whether a cluster's node can accept writes, now or as the next leader.
+
+use crate::replication::machine::DomainSet;
+use crate::replication::{BackendState, cause_and_hint};
+use crate::store::StoreError;
+use crate::types::BackendId;
+use crate::types::error::{Result, failed};
+use crate::volume::handle::Volume;
+use crate::volume::safety::{following, stale_cause};
+
+/// The free space, beside the reserve, without which a node counts as full.
+const MIN_FREE_BYTES: u64 = 2 << 20;
+
+impl Volume {
+    /// Returns why this node's own disk takes no writes.
+    pub(crate) fn disk_obstacle(&self) -> Option<String> {
+        match self.store.admit(MIN_FREE_BYTES, 0) {
+            Ok(()) => self.namespace.engine().admit().err().map(|error| error.to_string()),
+            Err(StoreError::NoSpace) => Some("its local disk is full".to_owned()),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    /// Returns whether all backends respond to this leader, but none accepts its writes.
+    pub(crate) fn is_refused_by_backends(&self) -> bool {
+        let statuses = self.registry.statuses();
+        statuses.iter().all(|one| one.state == BackendState::ReadOnly)
+            && statuses.iter().any(|one| !one.last_error.is_empty())
+    }
+
+    /// Fails unless this node could write to each backend.
+    pub(crate) fn probe_writes(&self) -> Result<()> {
+        for spec in self.registry.specs().iter().filter(|spec| !spec.is_read_only()) {
+            let backend = self.open_for_writing(spec)?;
+            if backend.capabilities().read_only {
+                return Err(failed(format!("backend \"{}\" rejects its writes", spec.id)));
+            }
+            self.bridge.block_on(backend.probe()).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Returns why a failover to this node would not restore writes. It sends no request.
+    pub(crate) fn failover_obstacle(&self) -> Option<String> {
+        let specs = self.registry.specs();
+        let is_writable =
+            |id: &BackendId| specs.iter().all(|spec| spec.id != *id || !spec.is_read_only());
+        let mut statuses = self.registry.statuses().into_iter();
+        if let Some(down) =
+            statuses.find(|one| one.state == BackendState::Down && is_writable(&one.id))
+        {
+            let cause = cause_and_hint(&down.last_error);
+            return Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id));
+        }
+        let policy = self.policy_in_effect();
+        let copies =
+            self.registry.places().with(&DomainSet::default(), &policy, |one| is_writable(&one.id));
+        if copies < usize::from(policy.min) {
+            let replica = if self.registry.is_local_cache() {
+                ", or mount it with --local-role replica"
+            } else {
+                ""
+            };
+            return Some(format!(
+                "it could keep {copies} of the {} required copies; add a backend{replica}",
+                policy.min
+            ));
+        }
+        let following = self.follower.as_deref().map(following);
+        self.disk_obstacle().or_else(|| stale_cause(following.as_ref()?).cloned())
+    }
+}
