@@ -87,7 +87,7 @@ fn current(volume: &Volume) -> Result<VolumeSettings> {
 }
 
 /// Writes `values` to `cairn.toml`, applies the runtime settings and returns the changed keys.
-fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>> {
+pub(crate) fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>> {
     // Hold the lock until the change is applied, so that concurrent changes leave the file and the
     // running values in agreement.
     let mut upkeep = volume.upkeep.write();

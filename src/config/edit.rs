@@ -100,6 +100,14 @@ impl Config {
         })
     }
 
+    pub(crate) fn remove_hook(volume: &Path, index: usize) -> Result<(), ConfigError> {
+        Self::edit(volume, |document| {
+            let old = document.remove("hooks").and_then(|item| item.into_array_of_tables().ok());
+            let kept = old.into_iter().flatten().enumerate().filter(|(at, _)| *at != index);
+            document["hooks"] = toml_edit::Item::ArrayOfTables(kept.map(|(_, one)| one).collect());
+        })
+    }
+
     /// Appends a `[[hooks]]` entry.
     pub(crate) fn add_hook(volume: &Path, hook: &HookConfig) -> Result<(), ConfigError> {
         let invalid = |reason: String| ConfigError::Invalid { path: Self::path(volume), reason };

@@ -263,6 +263,11 @@ impl Settings {
     pub fn load_with_origins(volume: &Path) -> Result<(Self, Origins), ConfigError> {
         Config::load_settings(volume, &|name| std::env::var(name).ok())
     }
+
+    /// Loads the file alone, without the overrides of the environment.
+    pub fn load_file(volume: &Path) -> Result<Self, ConfigError> {
+        Ok(Config::load_settings(volume, &|_| None)?.0)
+    }
 }
 
 #[cfg(test)]

@@ -111,6 +111,7 @@ impl DaemonState {
         };
         if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
             volume.checkpointer.publish_settings();
+            self.node().inspect(|node| super::cluster::settings::announce(node));
         }
         if let Some(node) = self.node().filter(|_| message.name() == EditKeys::NAME) {
             response?;

@@ -179,6 +179,32 @@ impl ScheduleLog {
         self.update(spec, now, |record| (read(record), false))
     }
 
+    pub fn records(&self) -> BTreeMap<String, ScheduleRecord> {
+        self.records.lock().clone()
+    }
+
+    /// Takes the records of another node that has run the same schedules more recently.
+    pub fn merge(&self, theirs: BTreeMap<String, ScheduleRecord>) {
+        let rank = |one: &ScheduleRecord| {
+            (one.succeeded.max(one.failed.map(|(at, _)| at)), std::cmp::Reverse(one.since))
+        };
+        let mut records = self.records.lock();
+        let mut is_changed = false;
+        for (name, new) in theirs {
+            if let Some(own) = records.get_mut(&name)
+                && own.subject == new.subject
+                && rank(own) < rank(&new)
+            {
+                // The fingerprint of a backup is valid only for the folder that has made it.
+                *own = ScheduleRecord { backup: None, ..new };
+                is_changed = true;
+            }
+        }
+        if is_changed {
+            self.store(&records);
+        }
+    }
+
     /// Drops the records of schedules other than `specs`.
     pub fn retain(&self, specs: &[ScheduleSpec]) {
         let mut records = self.records.lock();

@@ -15,6 +15,7 @@ use super::directory::{Leader, Successor, View, VolumeRecord};
 use super::node::{Node, Term};
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
+use super::settings::{SettingsExchange, announce};
 use super::workers::Workers;
 use crate::admin::status::summary::Diagnosis;
 use crate::daemon::sessions::Sessions;
@@ -78,6 +79,7 @@ impl Progress {
 pub(crate) struct Elector {
     pub(super) node: Arc<Node>,
     pub(super) state: Arc<DaemonState>,
+    pub(super) settings: SettingsExchange,
     sessions: Sessions,
     progress: Mutex<Progress>,
     /// Why the last step failed.
@@ -86,7 +88,14 @@ pub(crate) struct Elector {
 
 impl Elector {
     pub(super) fn new(node: Arc<Node>, state: Arc<DaemonState>, sessions: Sessions) -> Self {
-        Self { node, state, sessions, progress: Mutex::default(), problem: Mutex::default() }
+        Self {
+            node,
+            state,
+            settings: SettingsExchange::default(),
+            sessions,
+            progress: Mutex::default(),
+            problem: Mutex::default(),
+        }
     }
 
     /// Runs until [`Elector::stop`].
@@ -114,6 +123,10 @@ impl Elector {
 
     pub(super) fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
+    }
+
+    pub(super) fn fetch_settings(&self) -> Result<()> {
+        self.settings.fetch(&self.node, &self.state)
     }
 
     fn step(&self, progress: &mut Progress) -> Result<()> {
@@ -337,6 +350,7 @@ impl Elector {
             return Ok(());
         }
         let volume = self.state.volume()?;
+        announce(&self.node);
         volume.flush_for_successor()?;
         // Without its monitor, the session raises no alarm for being fenced.
         volume.quiesce();
@@ -405,7 +419,7 @@ impl Elector {
             health: Some(verdict.state),
             epoch: node.leading_epoch().or(Some(node.view().epoch)),
             lag_ms: if state == NodeState::Leader { Some(0) } else { lag_ms },
-            problem: self.problem().or(unhealthy),
+            problem: self.problem().or(unhealthy).or_else(|| self.settings.problem()),
         })
     }
 }

@@ -3,7 +3,7 @@
 //! etcd holds the members and the leader (`etcd`, `directory`). A [`node::Node`] keeps its lease and
 //! its view of them current (`lease`), and the `elector` changes the volume's session to match.
 //! The nodes talk to each other directly (`peer`): to forward changes (`forward`), to wake followers,
-//! to copy journal records and blocks (`workers`), and to share the keyring (`keys`).
+//! to copy journal records and blocks (`workers`), and to share `keys` and `settings`.
 //!
 //! An election only decides who tries to write. Safety rests on the claims at the backends.
 
@@ -19,5 +19,6 @@ mod lease;
 pub(super) mod node;
 mod peer;
 pub(super) mod service;
+pub(super) mod settings;
 pub(crate) mod url;
 mod workers;

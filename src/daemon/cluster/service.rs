@@ -136,6 +136,10 @@ impl ClusterService {
     /// the result for the user.
     pub fn start_elections(&self) -> Result<String> {
         let (elector, node) = (Arc::clone(&self.elector), &self.elector.node);
+        if let Err(error) = elector.fetch_settings() {
+            tracing::warn!(%error, "cannot load the settings of the cluster; retrying");
+        }
+        self.repeat("cairn-settings", Elector::fetch_settings)?;
         self.repeat("cairn-keys", Elector::fetch_keys)?;
         self.repeat("cairn-successors", |elector| {
             elector.node.check_successors();

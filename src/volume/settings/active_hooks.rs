@@ -1,4 +1,4 @@
-//! The hooks of an open volume: those that it was opened with, and those confirmed since.
+//! The hooks of an open volume: those that it was opened with, and those confirmed or shared since.
 
 use parking_lot::Mutex;
 
@@ -11,11 +11,15 @@ impl ActiveHooks {
         Self(Mutex::new(hooks))
     }
 
+    pub fn set(&self, hooks: Vec<HookConfig>) {
+        *self.0.lock() = hooks;
+    }
+
     pub fn add(&self, hooks: &[HookConfig]) {
         self.0.lock().extend_from_slice(hooks);
     }
 
-    pub fn starting_at(&self, index: usize) -> Vec<HookConfig> {
-        self.0.lock().iter().skip(index).cloned().collect()
+    pub fn list(&self) -> Vec<HookConfig> {
+        self.0.lock().clone()
     }
 }

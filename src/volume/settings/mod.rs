@@ -3,6 +3,7 @@
 pub(super) mod active_hooks;
 pub(crate) mod protections;
 pub(super) mod saved;
+pub(crate) mod shared;
 pub(crate) mod tokens;
 
 use std::collections::BTreeMap;

@@ -21,6 +21,9 @@ const MAX_TOKENS: usize = 100;
 /// Maximum length of a token name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
+/// Orders the changes of different [`TokenFile`] values to one file.
+static EDIT_LOCK: Mutex<()> = Mutex::new(());
+
 /// The stored record of a token. It does not include the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -120,6 +123,7 @@ impl TokenFile {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Vec<Token>) -> Result<T>) -> Result<T> {
+        let _alone = EDIT_LOCK.lock();
         let mut known = self.known.lock();
         let file = fs::symlink_metadata(&self.path).ok();
         let stamp = file.map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
@@ -155,6 +159,19 @@ impl TokenFile {
             }
             let mut next = tokens.clone();
             next.push(token);
+            next.sort_by(|a, b| a.name.cmp(&b.name));
+            self.write(&next)?;
+            *tokens = next;
+            Ok(())
+        })
+    }
+
+    /// Stores or deletes the token with a digest. Tokens from different nodes may share a name.
+    pub fn set(&self, sha256: &str, token: Option<Token>) -> Result<()> {
+        self.with(|tokens| {
+            let mut next = tokens.clone();
+            next.retain(|known| known.sha256 != sha256);
+            next.extend(token);
             next.sort_by(|a, b| a.name.cmp(&b.name));
             self.write(&next)?;
             *tokens = next;

@@ -217,7 +217,7 @@ impl Hooks {
     pub fn start(volume: &Volume) -> std::io::Result<()> {
         let mut this = Self {
             active: Arc::clone(&volume.hooks),
-            all: with_rate_limits(volume.hooks.starting_at(0)),
+            all: with_rate_limits(volume.hooks.list()),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
             bridge: volume.bridge.clone(),
@@ -263,10 +263,16 @@ impl Hooks {
             let detail = format!("{}: {}: {}", alarm.kind.as_str(), result.outcome, result.answer);
             self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);
         }
+        let mut added = self.active.list();
+        // A removed hook keeps its index for the deliveries in progress.
+        for (hook, _) in self.all.iter_mut().filter(|(hook, _)| !added.contains(hook)) {
+            Arc::make_mut(hook).on.clear();
+        }
+        added.retain(|hook| self.all.iter().all(|(known, _)| **known != *hook));
         let fires = self.events.take_fires();
         self.offer(&fires, 0);
         let known = self.all.len();
-        self.all.extend(with_rate_limits(self.active.starting_at(known)));
+        self.all.extend(with_rate_limits(added));
         if self.all.len() > known {
             let raised =
                 self.events.alarms().into_iter().map(|alarm| Fire { alarm, cleared: false });
@@ -340,5 +346,5 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
             }
         })
         .collect();
-    Ok(HookTests { hooks, needs_remount: configured != volume.hooks.starting_at(0) })
+    Ok(HookTests { hooks, needs_remount: configured != volume.hooks.list() })
 }

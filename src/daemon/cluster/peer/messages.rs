@@ -54,6 +54,10 @@ pub(crate) enum PeerRequest {
     Keyring { known: Option<String> },
     /// Makes the node fetch the leader's keyring now.
     FetchKeys,
+    /// Returns the node's shared settings, unless they have the digest `known`.
+    Settings { known: Option<String> },
+    /// Makes the node fetch the others' settings now.
+    FetchSettings,
     /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current one.
     AwaitChange(Option<Position>),
     /// Leader only. Runs an operation, in the form of the control socket.

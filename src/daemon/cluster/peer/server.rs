@@ -146,6 +146,16 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
                 })
                 .await
         }
+        Ok(PeerRequest::Settings { known }) => {
+            let offer = move |elector: &Elector| {
+                let volume = elector.state.volume()?;
+                encode(&elector.settings.offer(&elector.node, &volume, known.as_deref())?)
+            };
+            server.blocking(offer).await
+        }
+        Ok(PeerRequest::FetchSettings) => {
+            server.blocking(|elector| encode(&elector.fetch_settings()?)).await
+        }
         Ok(PeerRequest::Leave) => server.blocking(|elector| encode(&elector.leave()?)).await,
         Ok(PeerRequest::Keyring { known }) => {
             server.blocking(move |elector| encode(&elector.keyring_unless(known.as_deref())?)).await

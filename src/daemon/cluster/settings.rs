@@ -1,0 +1,148 @@
+//! Exchanges the shared settings and the history of the schedules between masters and workers.
+//!
+//! A node announces a change before its command returns, and one that has missed that finds it by
+//! polling. Leechers keep their own settings.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::node::Node;
+use super::peer::client::Peer;
+use super::peer::messages::PeerRequest;
+use crate::admin::settings::change;
+use crate::config::Settings;
+use crate::daemon::state::DaemonState;
+use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::types::cid;
+use crate::types::error::{Error, Result, failed};
+use crate::volume::Volume;
+use crate::volume::schedule_log::ScheduleRecord;
+use crate::volume::settings::shared::{Registers, SharedSettings};
+
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Covers a fetch from a node that hangs, and the writes of the files.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One node's state.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Offer {
+    digest: String,
+    registers: Registers,
+    runs: BTreeMap<String, ScheduleRecord>,
+}
+
+#[derive(Default)]
+pub(super) struct SettingsExchange {
+    /// Held while the files are read or written.
+    files: Mutex<()>,
+    /// The digest of each running node's last offer.
+    merged: Mutex<BTreeMap<String, String>>,
+    problem: Mutex<Option<String>>,
+}
+
+impl SettingsExchange {
+    /// Returns why this node's settings may differ from the cluster's.
+    pub fn problem(&self) -> Option<String> {
+        self.problem.lock().clone()
+    }
+
+    /// Records this node's changes, and applies those in `offers`.
+    fn update(&self, node: &Node, volume: &Volume, offers: &[Offer]) -> Result<Registers> {
+        let _alone = self.files.lock();
+        let dir = &volume.dir;
+        let before = SharedSettings::load(dir)?;
+        let mut shared = before.clone();
+        shared.scan(dir, &node.id, node.options.role == ClusterRole::Master, volume.clock.now())?;
+        offers.iter().for_each(|offer| shared.merge(offer.registers.clone()));
+        let applied = shared
+            .apply(dir, &|key, text| change(volume, &[(key.to_owned(), text)].into()).map(drop));
+        self.note(applied.as_ref().err());
+        if shared != before || !offers.is_empty() {
+            let settings = Settings::load(dir).map_err(failed)?;
+            for spec in &settings.schedules {
+                volume.schedule_log.read(spec, volume.clock.now(), |_| ());
+            }
+            offers.iter().for_each(|offer| volume.schedule_log.merge(offer.runs.clone()));
+            volume.hooks.set(settings.config.hooks);
+        }
+        if shared != before {
+            shared.store(dir)?;
+            volume.registry.activity().note();
+        }
+        Ok(shared.into_registers())
+    }
+
+    fn note(&self, error: Option<&Error>) {
+        *self.problem.lock() =
+            error.map(|error| format!("cannot apply the cluster's settings: {}", error.one_line()));
+    }
+
+    /// Returns this node's state, unless it has the digest `known`.
+    pub fn offer(
+        &self,
+        node: &Node,
+        volume: &Volume,
+        known: Option<&str>,
+    ) -> Result<Option<Offer>> {
+        if !takes_part(node) {
+            return Ok(None);
+        }
+        let registers = self.update(node, volume, &[])?;
+        let runs = volume.schedule_log.records();
+        let digest = cid::of_raw(json!([registers, runs]).to_string().as_bytes()).to_string();
+        Ok((known != Some(&digest)).then_some(Offer { digest, registers, runs }))
+    }
+
+    /// Merges the state of every node that responds.
+    pub fn fetch(&self, node: &Node, state: &DaemonState) -> Result<()> {
+        if !takes_part(node) {
+            return Ok(());
+        }
+        let peers = node.candidates();
+        let mut merged = self.merged.lock().clone();
+        merged.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
+        let fetch = async |peer: &Arc<Peer>| {
+            let request = PeerRequest::Settings { known: merged.get(&peer.id).cloned() };
+            peer.call::<Option<Offer>>(&request, FETCH_TIMEOUT).await
+        };
+        let replies = node.bridge.block_on(join_all(peers.iter().map(fetch)));
+        let mut offers = Vec::new();
+        for (peer, reply) in peers.iter().zip(replies) {
+            match reply {
+                Ok(Some(offer)) => {
+                    merged.insert(peer.id.clone(), offer.digest.clone());
+                    offers.push(offer);
+                }
+                Ok(None) => {}
+                Err(error) => tracing::debug!(%error, "cannot fetch the settings of a node"),
+            }
+        }
+        let volume = state.volume()?;
+        self.update(node, &volume, &offers).inspect_err(|error| self.note(Some(error)))?;
+        // The session that replaces this one may have read the history already.
+        if !volume.shutdown.is_triggered() {
+            *self.merged.lock() = merged;
+        }
+        Ok(())
+    }
+}
+
+fn takes_part(node: &Node) -> bool {
+    node.options.role != ClusterRole::Leecher && !node.has_left()
+}
+
+/// Has the other running nodes fetch this node's changes.
+pub(crate) fn announce(node: &Node) {
+    let peers = if takes_part(node) { node.candidates() } else { Vec::new() };
+    let request = PeerRequest::FetchSettings;
+    let calls = peers.iter().map(|peer| peer.call::<()>(&request, ANNOUNCE_TIMEOUT));
+    for error in node.bridge.block_on(join_all(calls)).into_iter().filter_map(Result::err) {
+        tracing::warn!(%error, "a node has not received the new settings yet");
+    }
+}

@@ -1,0 +1,210 @@
+//! The settings, schedules, hooks and API tokens that the nodes of a cluster share.
+//!
+//! Each is a last-writer-wins register. A node finds its own changes by comparing its files with
+//! their last known state, so a command and an edit by hand are alike, and neither needs a leader.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::tokens::TokenFile;
+use crate::archive::backup::Location;
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
+use crate::runtime::{if_exists, replace_file};
+use crate::types::error::{Result, failed};
+use crate::types::{Timestamp, cid};
+
+const FILE: &str = "cluster/settings.json";
+/// The other sections describe the machine, or travel in the manifest.
+const SECTIONS: [&str; 6] =
+    ["commit", "restore_points", "checkpoint", "replication", "events", "capacity"];
+const MACHINE_KEY: &str = "capacity.local_alarm_bytes";
+/// The number of deletions that are remembered for nodes that are down.
+const MAX_DELETIONS: usize = 4096;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Register {
+    /// Milliseconds since 1970, and above every version that its node had seen.
+    version: u64,
+    node: String,
+    /// Null after a deletion, and for a setting's default.
+    value: Value,
+}
+
+/// By `setting/KEY`, `schedule/NAME`, `hook/DIGEST` or `token/DIGEST`.
+pub(crate) type Registers = BTreeMap<String, Register>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SharedSettings {
+    registers: Registers,
+    /// The values in this node's files when they were last read. `None` before the first time.
+    local: Option<BTreeMap<String, Value>>,
+}
+
+/// The same path on another machine would be another disk.
+fn is_shared(spec: &ScheduleSpec) -> bool {
+    !matches!(spec.location(), Ok(Location::Directory(_)))
+}
+
+fn hook_digest(hook: &HookConfig) -> String {
+    cid::of_raw(json!(hook).to_string().as_bytes()).to_string()
+}
+
+/// Returns the values of the shared keys of `cairn.toml`.
+fn values_of(settings: &Settings) -> BTreeMap<String, Value> {
+    let all = json!(settings);
+    let mut values = BTreeMap::new();
+    for section in SECTIONS {
+        let keys = all[section].as_object().into_iter().flatten();
+        values.extend(keys.map(|(key, value)| (format!("{section}.{key}"), value.clone())));
+    }
+    values.remove(MACHINE_KEY);
+    values
+}
+
+fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
+    let settings = Settings::load_file(dir).map_err(failed)?;
+    if settings.config.backends.is_empty() {
+        // An editor is replacing the file, which deletes nothing.
+        return Err(failed("cairn.toml lists no backend"));
+    }
+    let defaults = values_of(&Settings::default());
+    let changed =
+        values_of(&settings).into_iter().filter(|(key, value)| defaults.get(key) != Some(value));
+    let mut all: BTreeMap<_, _> =
+        changed.map(|(key, value)| (format!("setting/{key}"), value)).collect();
+    for spec in settings.schedules.iter().filter(|spec| is_shared(spec)) {
+        all.insert(format!("schedule/{}", spec.name), json!(spec));
+    }
+    for hook in &settings.config.hooks {
+        all.insert(format!("hook/{}", hook_digest(hook)), json!(hook));
+    }
+    for token in TokenFile::new(dir).all()? {
+        all.insert(format!("token/{}", token.sha256), json!(token));
+    }
+    Ok(all)
+}
+
+fn parse<T: DeserializeOwned>(value: &Value) -> Result<Option<T>> {
+    Option::deserialize(value).map_err(failed)
+}
+
+/// Changes a value of `cairn.toml`, in the file and in the running volume.
+pub(crate) type SetValue<'s> = &'s dyn Fn(&str, String) -> Result<()>;
+
+fn write_file(dir: &Path, key: &str, value: &Value, set: SetValue<'_>) -> Result<()> {
+    let settings = Settings::load_file(dir).map_err(failed)?;
+    let unknown = || failed("this release does not know it");
+    match key.split_once('/').ok_or_else(unknown)? {
+        ("setting", name) => {
+            let default = values_of(&Settings::default()).remove(name).ok_or_else(unknown)?;
+            let value = if value.is_null() { &default } else { value };
+            set(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+        }
+        ("schedule", name) => {
+            let spec = parse::<ScheduleSpec>(value)?;
+            spec.iter().try_for_each(ScheduleSpec::check)?;
+            match settings.schedules.iter().find(|own| own.name == name) {
+                Some(own) if !is_shared(own) => Err(failed("a local schedule has this name")),
+                None if settings.schedules.len() >= MAX_SCHEDULES => {
+                    Err(failed("there are too many schedules"))
+                }
+                _ => Config::set_schedule(dir, name, spec.as_ref()).map_err(failed),
+            }
+        }
+        ("hook", digest) => {
+            let index = settings.config.hooks.iter().position(|own| hook_digest(own) == digest);
+            match (parse::<HookConfig>(value)?, index) {
+                (Some(hook), None) if hook_digest(&hook) != digest => Err(unknown()),
+                (Some(hook), None) => {
+                    hook.check().map_err(failed)?;
+                    Config::add_hook(dir, &hook).map_err(failed)
+                }
+                (None, Some(index)) => Config::remove_hook(dir, index).map_err(failed),
+                _ => Ok(()),
+            }
+        }
+        ("token", digest) => TokenFile::new(dir).set(digest, parse(value)?),
+        _ => Err(unknown()),
+    }
+}
+
+impl SharedSettings {
+    pub fn load(dir: &Path) -> Result<Self> {
+        let stored = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)?;
+        let parsed =
+            stored.map_or_else(|| Ok(Self::default()), |json| serde_json::from_slice(&json));
+        parsed.map_err(|error| failed(format!("{FILE} is damaged ({error}); delete it")))
+    }
+
+    pub fn store(&self, dir: &Path) -> Result<()> {
+        replace_file(&dir.join(FILE), json!(self).to_string().as_bytes(), 0o600).map_err(failed)
+    }
+
+    pub fn into_registers(self) -> Registers {
+        self.registers
+    }
+
+    /// Records the changes to this node's files. The values with which it joins rank below every
+    /// change, and a master's above a worker's.
+    pub fn scan(&mut self, dir: &Path, node: &str, is_master: bool, now: Timestamp) -> Result<()> {
+        let files = read_files(dir)?;
+        let newest = self.registers.values().map(|one| one.version).max().unwrap_or(0);
+        let now_ms =
+            now.seconds.max(0).cast_unsigned() * 1000 + u64::from(now.nanoseconds / 1_000_000);
+        let version = if self.local.is_some() {
+            now_ms.max(newest.saturating_add(1))
+        } else {
+            is_master.into()
+        };
+        let before = self.local.take().unwrap_or_default();
+        for key in
+            before.keys().chain(files.keys()).filter(|key| before.get(*key) != files.get(*key))
+        {
+            let value = files.get(key).cloned().unwrap_or_default();
+            self.registers.insert(key.clone(), Register { version, node: node.to_owned(), value });
+        }
+        self.local = Some(files);
+        Ok(())
+    }
+
+    pub fn merge(&mut self, theirs: Registers) {
+        for (key, new) in theirs {
+            if self
+                .registers
+                .get(&key)
+                .is_none_or(|own| (own.version, &own.node) < (new.version, &new.node))
+            {
+                self.registers.insert(key, new);
+            }
+        }
+        let deletions = self.registers.values().filter(|one| one.value.is_null());
+        let mut versions: Vec<u64> = deletions.map(|one| one.version).collect();
+        versions.sort_unstable();
+        if let Some(expired) = versions.iter().nth_back(MAX_DELETIONS) {
+            self.registers.retain(|_, one| !one.value.is_null() || one.version > *expired);
+        }
+    }
+
+    /// Writes the other nodes' changes into this node's files, after a [`Self::scan`]. One that
+    /// fails does not stop the others, and is tried again by the next call.
+    pub fn apply(&mut self, dir: &Path, set: SetValue<'_>) -> Result<()> {
+        let local = self.local.get_or_insert_default();
+        let mut result = Ok(());
+        for (key, Register { value, .. }) in &self.registers {
+            if local.get(key).unwrap_or(&Value::Null) == value {
+                continue;
+            }
+            match write_file(dir, key, value, set) {
+                Ok(()) if value.is_null() => drop(local.remove(key)),
+                Ok(()) => drop(local.insert(key.clone(), value.clone())),
+                Err(error) => result = Err(error.after(key)),
+            }
+        }
+        result
+    }
+}
