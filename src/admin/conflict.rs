@@ -9,8 +9,8 @@ use crate::backends::encryption::merge::Evidence;
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
 use crate::protocol::operations::conflict::{
-    Checkout, CheckoutConflict, CompareConflict, Comparison, Difference, DifferingPath,
-    DiscardConflict, KeptSide, Resolution,
+    Checkout, CheckoutConflict, CompareConflict, Comparison, Conflicts, Difference, DifferingPath,
+    DiscardConflict, KeptSide, ListConflicts, Resolution,
 };
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::error::{Result, busy, failed, not_found};
@@ -22,6 +22,7 @@ use crate::volume::identity::Lock;
 use crate::volume::lookup::split_path;
 use crate::volume::rebuild::new_namespace;
 use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, open_readers};
+use crate::volume::safety::summary;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, record_event};
 
@@ -30,8 +31,21 @@ const BROWSE: &str = "browse";
 const BROWSE_CACHE: ByteSize = ByteSize(1 << 30);
 const PAGE: usize = 1024;
 
-pub(crate) const OPERATIONS: &[Registered] =
-    &[register::<CompareConflict>(), register::<CheckoutConflict>(), register::<DiscardConflict>()];
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<ListConflicts>(),
+    register::<CompareConflict>(),
+    register::<CheckoutConflict>(),
+    register::<DiscardConflict>(),
+];
+
+impl Operation for ListConflicts {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Conflicts> {
+        let all = volume.checkpointer.diverged_heads();
+        let list =
+            |wanted| all.iter().filter(|one| one.is_leftover == wanted).map(summary).collect();
+        Ok(Conflicts { conflicts: list(false), leftovers: list(true) })
+    }
+}
 
 impl Operation for CompareConflict {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Comparison> {
@@ -41,7 +55,7 @@ impl Operation for CompareConflict {
 
 impl Operation for CheckoutConflict {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout> {
-        let conflict = find(&volume.checkpointer.conflicts(), self.id.as_ref())?;
+        let conflict = find(&volume.checkpointer.diverged_heads(), self.id.as_ref())?;
         Ok(Checkout { volume: checkout(volume, &conflict)?, id: conflict.id })
     }
 }
@@ -54,7 +68,7 @@ impl Operation for DiscardConflict {
 
 /// Resolves a conflict by discarding the other side.
 pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
-    let conflict = find(&volume.checkpointer.conflicts(), id)?;
+    let conflict = find(&volume.checkpointer.diverged_heads(), id)?;
     if let Some(refusal) = volume.registry.write_refusal() {
         return Err(busy(format!("cannot resolve: {refusal}")));
     }
@@ -72,7 +86,7 @@ pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resoluti
 pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution> {
     let mode = VolumeMode::default();
     let volume = Volume::start(dir, &mode, &StartOptions::new(Intent::Own))?;
-    let conflict = find(&volume.checkpointer.conflicts(), id);
+    let conflict = find(&volume.checkpointer.diverged_heads(), id);
     volume.close()?;
     let id = conflict?.id;
     remove_checkout(dir, &id)?;
@@ -125,7 +139,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
 
 /// Lists the differences between this side and the other side of a conflict.
 pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison> {
-    let conflict = find(&volume.checkpointer.conflicts(), request.id.as_ref())?;
+    let conflict = find(&volume.checkpointer.diverged_heads(), request.id.as_ref())?;
     volume.vfs.commit_all().map_err(failed)?;
     let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;
     copy_checkpoint(&conflict, scratch.path())?;

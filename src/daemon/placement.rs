@@ -28,6 +28,7 @@ pub(super) fn placement(message: &Message) -> Placement {
         | "requests.get"
         | "queue.list"
         | "conflict.compare"
+        | "conflict.list"
         | "trash_list"
         | "key_states"
         | "gc"

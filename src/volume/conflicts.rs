@@ -9,6 +9,10 @@ use crate::types::error::{Result, damaged, failed, not_found, usage};
 
 pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict> {
     let ids = || all.iter().map(|one| one.id.as_str()).collect::<Vec<_>>().join(", ");
+    let mut real = all.iter().filter(|one| !one.is_leftover);
+    if let (None, Some(only), None) = (id, real.next(), real.next()) {
+        return Ok(only.clone());
+    }
     match (all, id) {
         ([], _) => Err(not_found("the volume has no conflict")),
         ([only], None) => Ok(only.clone()),

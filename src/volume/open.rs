@@ -219,6 +219,9 @@ impl LockedDirectory {
         space_reserve(&dir.join("store")).release_if_full();
         let lock = Arc::new(Lock::take(dir)?);
         rebuild::finish(dir)?;
+        if start.intent.writes() && start.node.is_none() {
+            super::follow::leftovers::remove_marker(dir)?;
+        }
         Ok(Self { folder_owner, lock, bridge: Bridge::start(2).map_err(failed)? })
     }
 }

@@ -557,7 +557,7 @@ pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
     })
 }
 
-fn summary(conflict: &Conflict) -> ConflictSummary {
+pub(crate) fn summary(conflict: &Conflict) -> ConflictSummary {
     let manifest = &conflict.head.manifest;
     ConflictSummary {
         id: conflict.id.clone(),

@@ -4,7 +4,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
-use serde::Serialize;
 
 use crate::admin::conflict::keep_theirs;
 use crate::cli::args::target::MountOrVolume;
@@ -12,11 +11,10 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
 use crate::protocol::operations::conflict::{
-    CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
+    CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict, ListConflicts,
 };
-use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::safety::ConflictSummary;
-use crate::types::error::{Result, busy, failed};
+use crate::types::error::{Result, busy};
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::identity::Lock;
@@ -72,25 +70,21 @@ pub(crate) enum Side {
     Theirs,
 }
 
-/// The output of `cairn conflict ls`.
-#[derive(Serialize)]
-struct Conflicts {
-    conflicts: Vec<ConflictSummary>,
-}
-
 pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
-            let safety = find(target)?.call(&GetStatus {}, output)?.safety;
-            let safety = safety.ok_or_else(|| {
-                failed("the running daemon does not report conflicts; remount the volume")
-            })?;
-            let lines = match safety.conflicts.as_slice() {
+            let found = find(target)?.call(&ListConflicts {}, output)?;
+            let mut lines = match found.conflicts.as_slice() {
                 [] => vec!["The volume has no conflict.".to_owned()],
                 conflicts => table(conflicts),
             };
-            output.lines(&Conflicts { conflicts: safety.conflicts }, &lines);
+            if !found.leftovers.is_empty() {
+                let heading = "Former leaders left unacknowledged changes, which expire:";
+                lines.extend([String::new(), heading.to_owned()]);
+                lines.extend(table(&found.leftovers));
+            }
+            output.lines(&found, &lines);
         }
         ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
             let volume = find(target)?.call(&CheckoutConflict { id }, output)?.volume;

@@ -17,6 +17,7 @@ use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
 use super::settings::{SettingsExchange, announce};
 use super::workers::Workers;
+use crate::admin::conflict::keep_mine;
 use crate::admin::status::summary::Diagnosis;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
@@ -29,6 +30,7 @@ use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::SHARED_TTL;
 use crate::volume::backend::membership::public_urls;
 use crate::volume::follow::handover::Standing;
+use crate::volume::follow::leftovers;
 use crate::volume::safety::Assessor;
 use crate::volume::startup::NodeOptions;
 use crate::volume::{Volume, record_event};
@@ -129,6 +131,12 @@ impl Elector {
         self.settings.fetch(&self.node, &self.state)
     }
 
+    pub(super) fn expire_leftovers(&self) -> Result<()> {
+        let volume = self.state.volume()?;
+        let expired = leftovers::expired(&volume).filter(|_| self.accepts_changes());
+        expired.map_or(Ok(()), |one| keep_mine(&volume, Some(&one.id)).map(drop))
+    }
+
     fn step(&self, progress: &mut Progress) -> Result<()> {
         let (node, volume) = (&self.node, self.state.volume()?);
         if node.leading_epoch().is_some() {
@@ -215,6 +223,7 @@ impl Elector {
         let switched =
             self.switch(volume, NodeOptions { epoch: Some(epoch), force, handover: None });
         progress.failed = switched.is_err().then(Instant::now);
+        let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
@@ -226,6 +235,7 @@ impl Elector {
         if let Err(error) = volume.checkpointer.checkpoint_within(false, Duration::ZERO) {
             tracing::warn!(%error, "cannot write the first checkpoint as the leader");
         }
+        update_marker(&volume, was_following);
         Ok(())
     }
 
@@ -244,7 +254,10 @@ impl Elector {
 
     fn follow(&self, progress: &Progress, volume: &Volume, conflict: Option<String>) -> Result<()> {
         if let Some(id) = &conflict {
-            tracing::warn!(conflict = id, "kept this node's unreplicated changes as a conflict");
+            tracing::warn!(
+                conflict = id,
+                "uploaded this node's unreplicated changes; see `cairn conflict ls`"
+            );
             *self.node.conflict.lock() = conflict;
         }
         // The kernel may still have the names that it was given while this node led.
@@ -263,6 +276,7 @@ impl Elector {
             return Ok(());
         }
         let (node, view) = (&self.node, self.node.view());
+        update_marker(volume, false);
         let announced: BTreeSet<_> =
             view.members.values().filter_map(|one| one.conflict.clone()).collect();
         if !announced.is_subset(&progress.conflicts) {
@@ -445,4 +459,11 @@ fn write_obstacle(volume: &Volume) -> Option<String> {
     let refusal =
         volume.is_refused_by_backends().then(|| "the backends reject its writes".to_owned());
     refusal.or_else(|| volume.disk_obstacle())
+}
+
+/// A failure must not keep a leader with a full disk from stepping down.
+fn update_marker(volume: &Volume, is_fresh: bool) {
+    if let Err(error) = leftovers::update_marker(volume, is_fresh) {
+        tracing::warn!(%error, "cannot note whether all acknowledged changes are replicated");
+    }
 }

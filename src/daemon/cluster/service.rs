@@ -125,7 +125,7 @@ impl ClusterService {
                 && let Some(elector) = elector.upgrade()
             {
                 if let Err(error) = poll(&elector) {
-                    tracing::debug!(%error, worker = name, "cannot poll the other nodes; retrying");
+                    tracing::debug!(%error, worker = name, "a periodic task has failed; retrying");
                 }
             }
         };
@@ -140,6 +140,7 @@ impl ClusterService {
             tracing::warn!(%error, "cannot load the settings of the cluster; retrying");
         }
         self.repeat("cairn-settings", Elector::fetch_settings)?;
+        self.repeat("cairn-leftovers", Elector::expire_leftovers)?;
         self.repeat("cairn-keys", Elector::fetch_keys)?;
         self.repeat("cairn-successors", |elector| {
             elector.node.check_successors();

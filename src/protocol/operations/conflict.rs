@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::status::safety::ConflictSummary;
 use crate::protocol::request::request;
 
 /// Lists the differences between the two sides.
@@ -86,4 +87,19 @@ pub(crate) enum KeptSide {
 pub(crate) struct Resolution {
     pub id: String,
     pub kept: KeptSide,
+}
+
+/// Lists the diverged states that the writer keeps.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListConflicts {}
+
+request!(ListConflicts, "conflict.list", Conflicts, read_only);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Conflicts {
+    pub conflicts: Vec<ConflictSummary>,
+    /// The unacknowledged changes of a cluster's former leaders.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leftovers: Vec<ConflictSummary>,
 }

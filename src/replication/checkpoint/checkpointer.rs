@@ -368,6 +368,11 @@ impl Checkpointer {
 
     /// Returns the unresolved conflicts, oldest first.
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+        self.diverged_heads().into_iter().filter(|one| !one.is_leftover).collect()
+    }
+
+    /// Returns the conflicts and the leftovers, oldest first.
+    pub(crate) fn diverged_heads(&self) -> Vec<Conflict> {
         // A follower's folder may still have the conflicts of its time as the writer.
         if self.registry.is_following() { Vec::new() } else { self.conflicts.list() }
     }

@@ -12,7 +12,7 @@ use crate::metadata::{ContentRecord, Namespace};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::checkpoint::transfer::{Source, upload};
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Head, LocalHistory, Relation, conflict_id, conflict_prefix};
+use crate::replication::history::{Conflict, Head, LocalHistory, Relation, conflict_id};
 use crate::replication::recovery::survey::Survey;
 use crate::replication::replicator::Replicator;
 use crate::types::{Block, Cid};
@@ -76,6 +76,7 @@ pub(crate) fn preserve(
     checkpointer: &Checkpointer,
     replicator: &Replicator,
     survey: &Survey,
+    is_leftover: bool,
 ) -> Result<String> {
     let unavailable = |text: String| BackendError::new(ErrorKind::Unavailable, text);
     let writable = || survey.backends.iter().filter(|one| !one.backend.capabilities().read_only);
@@ -106,7 +107,7 @@ pub(crate) fn preserve(
             upload(source.bridge, source.backend, &path)?;
         }
         source.call(source.backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
-        let name = format!("{}{id}", conflict_prefix(&survey.volume));
+        let name = Conflict::name(&survey.volume, &id, is_leftover);
         source.call(source.backend.put_name(&name, &head.cid))?;
     }
     Ok(id)

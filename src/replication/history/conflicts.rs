@@ -9,14 +9,17 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::heads::Head;
+use super::heads::{Head, conflict_prefix};
 use super::{LocalHistory, Version};
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::ReplicationError;
 use crate::runtime::replace_file;
+use crate::types::VolumeId;
 
 const MANIFEST: &str = "manifest.json";
+/// Ends the name of a leftover on the backends, and marks its folder.
+const LEFTOVER: &str = "leftover";
 /// Length of a conflict id, which is a suffix of the manifest's CID.
 const ID_LEN: usize = 8;
 
@@ -27,9 +30,18 @@ pub(crate) struct Conflict {
     pub head: Head,
     /// The directory that holds the checkpoint files.
     pub dir: PathBuf,
+    /// It holds only changes that a cluster's former leader never acknowledged. It raises no alarm,
+    /// does not stop garbage collection, and expires.
+    pub is_leftover: bool,
 }
 
 impl Conflict {
+    /// Returns the name of a conflict on the backends.
+    pub fn name(volume: &VolumeId, id: &str, is_leftover: bool) -> String {
+        let name = format!("{}{id}", conflict_prefix(volume));
+        if is_leftover { format!("{name}-{LEFTOVER}") } else { name }
+    }
+
     /// Returns whether all checkpoint files were downloaded.
     pub fn is_complete(&self) -> bool {
         self.head.manifest.files().all(|file| {
@@ -73,7 +85,11 @@ impl Conflicts {
                 bytes => Head::decode(bytes?.into()).ok(),
             };
             match head.filter(|head| !history.contains(&head.manifest)) {
-                Some(head) => all.push(Conflict { id: id_of(&head), head, dir: entry.path() }),
+                Some(head) => {
+                    let dir = entry.path();
+                    let is_leftover = dir.join(LEFTOVER).try_exists()?;
+                    all.push(Conflict { id: id_of(&head), head, dir, is_leftover });
+                }
                 // Resolved or damaged. A damaged one is restored from its name on the backends.
                 None => fs::remove_dir_all(entry.path())?,
             }
@@ -88,17 +104,34 @@ impl Conflicts {
 
     /// Returns whether `head` is the other side of a conflict, or an ancestor of one.
     pub fn contain(&self, head: &Manifest) -> bool {
-        self.all.lock().iter().any(|conflict| conflict.contains(head))
+        self.all.lock().iter().any(|conflict| !conflict.is_leftover && conflict.contains(head))
     }
 
     /// Records a diverged head, in place of its ancestors. Returns false if it was known.
     pub fn add(&self, head: &Head, sources: &[Source<'_>]) -> Result<bool, ReplicationError> {
+        self.add_named("", head, sources)
+    }
+
+    /// Like [`Self::add`], for a head that has a [`Conflict::name`].
+    pub fn add_named(
+        &self,
+        name: &str,
+        head: &Head,
+        sources: &[Source<'_>],
+    ) -> Result<bool, ReplicationError> {
         let _one = self.changing.lock();
-        if self.contain(&head.manifest) {
+        let is_leftover = name.rsplit_once('-').is_some_and(|(_, end)| end == LEFTOVER)
+            && self.all.lock().iter().all(|old| {
+                old.is_leftover || !Version::of(&old.head.manifest).is_in(&head.manifest.versions)
+            });
+        if self.all.lock().iter().any(|old| {
+            old.head.cid == head.cid
+                || ((is_leftover || !old.is_leftover) && old.contains(&head.manifest))
+        }) {
             return Ok(false);
         }
         let id = id_of(head);
-        let conflict = Conflict { dir: self.dir.join(&id), id, head: head.clone() };
+        let conflict = Conflict { dir: self.dir.join(&id), id, head: head.clone(), is_leftover };
         fs::create_dir_all(&conflict.dir)?;
         match head.download(sources, &conflict.dir) {
             // It is still a conflict: its data must be kept until the user decides.
@@ -106,6 +139,9 @@ impl Conflicts {
                 tracing::error!(%error, conflict = conflict.id, "the diverged checkpoint is incomplete; keeping the conflict");
             }
             result => result?,
+        }
+        if is_leftover {
+            replace_file(&conflict.dir.join(LEFTOVER), b"", 0o600)?;
         }
         replace_file(&conflict.dir.join(MANIFEST), &head.bytes, 0o600)?;
         self.all.lock().push(conflict.clone());

@@ -379,6 +379,11 @@ impl PolicyBook {
         merged
     }
 
+    /// Returns the policy of every rule that a pin has had.
+    pub(crate) fn all(&self) -> Vec<Arc<Policy>> {
+        self.inner.read().entries.values().map(|entry| Arc::clone(&entry.policy)).collect()
+    }
+
     /// Returns the expression that `number` stands for.
     #[must_use]
     pub fn expression_of(&self, number: u32) -> Option<String> {

@@ -121,6 +121,18 @@ impl Survey {
         })
     }
 
+    /// Returns whether the best head contains all that `history` has stored on these backends. It
+    /// may not after a forced promotion.
+    pub fn has_adopted(&self, history: &LocalHistory) -> bool {
+        let Some(best) = self.heads().into_iter().next() else { return false };
+        self.backends.iter().all(|one| {
+            let heads = one.heads.newest.iter().map(|head| Version::of(&head.manifest));
+            heads
+                .chain(one.last_record.clone())
+                .all(|last| !last.is_in(&history.vector) || last.is_in(&best.manifest.versions))
+        })
+    }
+
     /// Downloads the journal from all backends. A running owner trims it after each checkpoint, so
     /// the heads are read again until they have stayed the same during a download.
     pub fn read_journal(&mut self) -> SurveyedJournal {

@@ -90,6 +90,7 @@ impl Volume {
             Relation::Known => Ok(Standing::Current),
             Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
             Relation::Diverged => {
+                let is_leftover = super::leftovers::has_only_leftovers(self, &survey)?;
                 survey.backends.retain(|one| one.heads.tombstone.is_none());
                 for one in &mut survey.backends {
                     let specs = self.registry.specs();
@@ -97,8 +98,8 @@ impl Volume {
                         one.backend = self.open_for_writing(spec)?;
                     }
                 }
-                let id =
-                    preserve(&self.checkpointer, &self.replicator, &survey).map_err(|error| {
+                let id = preserve(&self.checkpointer, &self.replicator, &survey, is_leftover)
+                    .map_err(|error| {
                         failed(format!(
                             "cannot upload the changes that only this node has: {error}"
                         ))

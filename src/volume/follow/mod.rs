@@ -6,6 +6,7 @@
 
 pub(crate) mod create;
 pub(crate) mod handover;
+pub(crate) mod leftovers;
 mod readiness;
 pub(crate) mod settings;
 mod tail;

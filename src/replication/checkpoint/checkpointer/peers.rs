@@ -232,7 +232,7 @@ impl Checkpointer {
         if let Some(reason) = self.registry.write_refusal() {
             return Some(reason);
         }
-        if let Some(conflict) = self.conflicts.list().first() {
+        if let Some(conflict) = self.conflicts.list().iter().find(|one| !one.is_leftover) {
             return Some(format!(
                 "conflict {} is not resolved; see `cairn conflict ls`",
                 conflict.id

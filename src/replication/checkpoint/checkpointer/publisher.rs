@@ -16,8 +16,7 @@ use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::checkpoint::transfer::{Source, relist, upload, upload_missing};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
-    BackendNote, Conflict, Head, Heads, Relation, Version, conflict_prefix, manifest_names,
-    manifest_prefix,
+    BackendNote, Conflict, Head, Heads, Relation, Version, manifest_names, manifest_prefix,
 };
 use crate::replication::journal::segments::{self, Segment};
 use crate::replication::machine::BackendAccess;
@@ -326,10 +325,10 @@ impl<'c> Publisher<'c> {
         let checkpointer = self.checkpointer;
         let (history, sources) = (checkpointer.history(), std::slice::from_ref(source));
         let conflicts = &checkpointer.conflicts;
-        for (_, head) in
+        for (name, head) in
             heads.conflicts.iter().filter(|(_, head)| !history.contains(&head.manifest))
         {
-            conflicts.add(head, sources)?;
+            conflicts.add_named(name, head, sources)?;
         }
         let unknown = heads
             .newest
@@ -403,9 +402,9 @@ impl<'c> Publisher<'c> {
                 )?;
             }
         }
-        let Conflict { id, head, .. } = conflict;
+        let Conflict { id, head, is_leftover, .. } = conflict;
         source.call(source.backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
-        let name = format!("{}{id}", conflict_prefix(&checkpointer.options.volume));
+        let name = Conflict::name(&checkpointer.options.volume, &id, is_leftover);
         source.call(source.backend.put_name(&name, &head.cid))?;
         self.heads.conflicts.push((name, head));
         Ok(true)

@@ -1,0 +1,91 @@
+//! Tells a former leader's unacknowledged changes, its *leftovers*, from a conflict.
+//!
+//! While every acknowledgement waits for the journal of a backend, a successor has all acknowledged
+//! changes. A leader keeps a marker file for as long as that holds.
+
+use std::fs;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::replication::{Conflict, Policy, Quorum, Survey};
+use crate::types::Ino;
+use crate::types::error::{Result, failed};
+use crate::volume::handle::Volume;
+use crate::volume::startup::require_backends;
+
+const MARKER: &str = "cluster/replicated";
+const MAX_LEFTOVERS: usize = 16;
+
+/// Notes that the folder may get acknowledged changes that no backend has.
+pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
+    let path = dir.join(MARKER);
+    if path.exists() {
+        fs::remove_file(&path)
+            .and_then(|()| File::open(path.with_file_name(""))?.sync_all())
+            .map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
+    let mut all = volume.replicator.policies().all();
+    all.push(Arc::new(volume.vfs.base.policies.policy_of(Ino::ROOT).map_err(failed)?));
+    Ok(all)
+}
+
+fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
+    let is_replica = !volume.registry.is_local_cache();
+    let locations = volume.registry.specs().len() + usize::from(is_replica);
+    policy.copies_to_wait_for(locations, is_replica) > usize::from(is_replica)
+}
+
+/// Keeps a leader's marker current. `is_fresh` says that its tree has just come from the backends.
+pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
+    let is_replicated = |policy: &Arc<Policy>| {
+        let quorum = Quorum { policy: Policy::clone(policy), with_metadata: false };
+        // Without a writable backend, nothing is acknowledged.
+        waits_for_backend(volume, policy)
+            && (volume.vfs.journal().serves(&quorum)
+                || volume
+                    .registry
+                    .places()
+                    .all
+                    .iter()
+                    .all(|one| one.id.is_local() || !one.available))
+    };
+    if !policies(volume)?.iter().all(is_replicated) {
+        return remove_marker(&volume.dir);
+    }
+    let path = volume.dir.join(MARKER);
+    let has_caught_up = || {
+        let metadata = volume.checkpointer.metadata_state();
+        volume.local_only_files() == 0
+            && !metadata.local_syncs
+            && !metadata.holders.is_empty()
+            && volume.vfs.write.interval.uncommitted().files == 0
+            && volume.vfs.journal().lag().is_zero()
+    };
+    if !path.exists() && (is_fresh || has_caught_up()) {
+        fs::write(path, "").map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the successor of a standby has every change that the standby has acknowledged.
+pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<bool> {
+    Ok(volume.dir.join(MARKER).exists()
+        && policies(volume)?.iter().all(|policy| waits_for_backend(volume, policy))
+        && require_backends(survey, &volume.registry.specs(), false).is_ok()
+        && survey.has_adopted(&volume.checkpointer.history()))
+}
+
+/// Returns a leftover that is older than the grace period of garbage collection, or one too many.
+pub(crate) fn expired(volume: &Volume) -> Option<Conflict> {
+    let all = volume.checkpointer.diverged_heads();
+    // Discarding a leftover would also resolve a conflict that is its ancestor.
+    let oldest = all.first().filter(|_| all.iter().all(|one| one.is_leftover))?;
+    let age_s = volume.clock.now().seconds.saturating_sub(oldest.head.manifest.created.seconds);
+    let is_old = age_s > volume.upkeep.read().replication.collect_grace_s.cast_signed();
+    (is_old || all.len() > MAX_LEFTOVERS).then(|| oldest.clone())
+}
