@@ -14,7 +14,7 @@ const MIN_FREE_BYTES: u64 = 2 << 20;
 impl Volume {
     /// Returns why this node's own disk takes no writes.
     pub(crate) fn disk_obstacle(&self) -> Option<String> {
-        match self.store.admit(MIN_FREE_BYTES, 0) {
+        match self.store.check_poison().and_then(|()| self.store.admit(MIN_FREE_BYTES, 0)) {
             Ok(()) => self.namespace.engine().admit().err().map(|error| error.to_string()),
             Err(StoreError::NoSpace) => Some("its local disk is full".to_owned()),
             Err(error) => Some(error.to_string()),
