@@ -346,3 +346,23 @@ fn node_refuses_store_without_id_and_insecure_listener() {
             .unwrap_err();
     assert!(error.message.contains("--cert"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn journal_segments_are_created_once_and_trimmed_by_admins() {
+    let served = Served::start("file");
+    let backends = [READ, WRITE, ADMIN]
+        .map(|token| tokio::task::block_in_place(|| served.open(token)).unwrap());
+    let [reader, writer, admin] = backends.each_ref().map(|one| one.journal().unwrap());
+    assert!(admin.takes_records() && !writer.takes_records());
+    assert!(writer.create_segment("a.1", "first".into()).await.unwrap());
+    assert!(!admin.create_segment("a.1", "second".into()).await.unwrap());
+    assert!(reader.create_segment("a.2", "third".into()).await.is_err());
+    assert_eq!(reader.list_segments().await.unwrap(), [("a.1".to_owned(), 5)]);
+    assert_eq!(reader.read_segment("a.1", 5).await.unwrap().unwrap(), "first");
+    assert_eq!(served.ask("/v1/journal/..%2Fmarker?length=9", ADMIN, None).await.status(), 400);
+    assert!(admin.delete_segments(&["../marker".to_owned()]).await.is_err());
+    let names = ["a.1".to_owned()];
+    assert!(writer.delete_segments(&names).await.is_err());
+    admin.delete_segments(&names).await.unwrap();
+    assert_eq!(reader.read_segment("a.1", 5).await.unwrap(), None);
+}

@@ -249,3 +249,29 @@ fn mistakes_are_explained() {
     mount("follower", &world.backend_url("other")).fails(2, &["is not a backend of the volume"]);
     volume.cairn(&["cluster", "status"]).fails(2, &["not mounted in a cluster"]);
 }
+
+#[test]
+fn changes_appear_although_sizes_and_times_stay() {
+    let Some(world) = World::mountable("followers::times") else { return };
+    let (_volume, mount) = writer(&world);
+    let (_follower, followed) = follow(&world, &world.backend_url("b"), &[]);
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000_001);
+    fs::create_dir(mount.path("app")).unwrap();
+    let mut open = None;
+    for (count, release) in (1..).zip(["one", "two", "six"]) {
+        fs::write(mount.path("app").join(release), "").unwrap();
+        fs::write(mount.path("version"), release).unwrap();
+        for name in ["app", "version"] {
+            File::open(mount.path(name)).unwrap().set_modified(time).unwrap();
+        }
+        write_synced(&mount.path("marker"), release).unwrap();
+        await_file(&followed, "marker", release);
+        assert_eq!(fs::read_dir(followed.path("app")).unwrap().count(), count);
+        let file = open.get_or_insert_with(|| File::open(followed.path("version")).unwrap());
+        let mut read = [0; 3];
+        assert_eq!(file.metadata().unwrap().modified().unwrap(), time);
+        file.read_exact_at(&mut read, 0).unwrap();
+        assert_eq!(read, release.as_bytes());
+        assert_eq!(file.metadata().unwrap().modified().unwrap(), time);
+    }
+}

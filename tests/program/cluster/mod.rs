@@ -1,6 +1,9 @@
 //! Several mounts of one volume: followers, and clusters on a real etcd.
 
+mod backends;
 mod etcd;
+mod etcd_client;
+mod failover;
 mod faults;
 mod figures;
 mod followers;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cairnfs::runtime::Shutdown;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::etcd::{Etcd, is_installed};
 use crate::support::{Mount, Run, S3Server, World, wait_until};
@@ -89,6 +89,32 @@ impl<'w> Site<'w> {
             let status = self.status(node);
             status["nodes"].as_array().unwrap().iter().map(|node| &node["state"]).eq(expected)
         });
+    }
+
+    /// Kills the leader `a`, and waits until `b` has replaced it.
+    pub fn fail_over(&self, a: Mount<'_>) {
+        a.kill();
+        self.revoke("a");
+        self.await_states("b", &["down", "leader"]);
+    }
+
+    /// Mounts a worker without naming a backend.
+    pub fn join(&self, node: &str) -> Mount<'w> {
+        self.world.folder(node).mount_apart(&["--cluster", &self.url(node)]).0
+    }
+
+    /// Ends the leader's term without its consent, and reserves the election for `node`.
+    pub fn depose_for(&self, node: &str) {
+        let encode = |text: &str| cid::multibase::Base::Base64Pad.encode(text);
+        let successor = encode(&json!({ "node": node, "force": false }).to_string());
+        let put = json!({ "key": encode("/cairn/lab/successor"), "value": successor });
+        let delete = json!({ "key": encode("/cairn/lab/leader") });
+        let body =
+            json!({ "success": [{ "request_put": put }, { "request_delete_range": delete }] });
+        let url = format!("http://127.0.0.1:{}/v3/kv/txn", self.etcd.port);
+        let send =
+            async { crate::support::http_client().post(url).body(body.to_string()).send().await };
+        tokio::runtime::Runtime::new().unwrap().block_on(send).unwrap().error_for_status().unwrap();
     }
 
     /// Ends a node's lease, as its expiry would.
