@@ -361,6 +361,8 @@ fn alarm_title(alarm: &Alarm) -> String {
         ("below_min", "volume") => "Files have too few copies",
         (_, "fenced") => "This mount no longer owns the volume",
         (_, "conflict") => "Two machines changed this volume",
+        (_, "no_leader") => "No leader",
+        (_, "no_successor") => "A failover would fail",
         (_, "unreadable_files") => "Some files cannot be read",
         (_, "checkpoint_not_replicated") => "No reachable backend is up to date",
         (_, "recovery_check_failed") => "A recovery check failed",
