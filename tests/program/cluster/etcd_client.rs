@@ -7,16 +7,17 @@ use super::etcd::{Etcd, Process, member_arguments};
 use super::site::{Site, has_leader};
 use crate::support::{World, free_port, wait_until};
 
-/// Starts a further server, and returns it with its client port.
-fn start_server(world: &World, peer: &str, all: &str, option: &str) -> (Process, u16) {
-    let port = free_port();
+/// Starts the only member of another cluster.
+fn start_server(world: &World, port: u16, option: &str) -> Process {
+    let peer = &format!("http://127.0.0.1:{}", free_port());
+    let all = &format!("second={peer}");
     let mut command = world.command("etcd");
     member_arguments(&mut command, "second", &format!("http://127.0.0.1:{port}"), peer, all);
     command.arg(option);
     let process = Process::start(world, command, "second.log");
     let health = ["--endpoints", &format!("127.0.0.1:{port}"), "endpoint", "health"];
     wait_until("the server is healthy", || world.run("etcdctl", &health).code == 0);
-    (process, port)
+    process
 }
 
 /// Ends the term of node `a` with `depose`, and waits until it has won the next election.
@@ -60,9 +61,8 @@ fn credentials_may_precede_authentication_and_change_later() {
 fn member_without_a_gateway_is_skipped() {
     let Some(world) = World::mountable("etcd_client::member") else { return };
     let Some(site) = Site::start(&world, "etcd_client::member") else { return };
-    let peer = format!("http://127.0.0.1:{}", free_port());
-    let (_server, port) =
-        start_server(&world, &peer, &format!("second={peer}"), "--enable-grpc-gateway=false");
+    let port = free_port();
+    let _server = start_server(&world, port, "--enable-grpc-gateway=false");
     site.init();
     world.make_dir("at");
     let only = format!("etcd://127.0.0.1:{port}/lab");
@@ -77,14 +77,13 @@ fn member_without_a_gateway_is_skipped() {
 fn other_cluster_is_not_joined() {
     let Some(world) = World::mountable("etcd_client::other") else { return };
     let Some(mut site) = Site::start(&world, "etcd_client::other") else { return };
-    let peer = format!("http://127.0.0.1:{}", free_port());
-    let (_server, port) =
-        start_server(&world, &peer, &format!("second={peer}"), "--initial-cluster-token=other");
+    let port = free_port();
     site.settings.clear();
     site.init();
     let both = site.url("a").replace("/lab", &format!(",127.0.0.1:{port}/lab"));
     let _a = world.folder("a").mount_apart(&["--cluster", &both]);
     site.await_states("a", &["leader"]);
+    let _server = start_server(&world, port, "--initial-cluster-token=other");
     site.etcd.kill();
     wait_until("the node has no lease", || {
         site.status("a")["etcd_error"].as_str().is_some_and(|text| text.contains("unreachable"))
