@@ -63,8 +63,8 @@ pub(crate) use self::follow::peers::{Peers, WorkerCopies};
 pub(crate) use self::follow::preserve::{preserve, standing};
 pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{
-    BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Tombstone, Version,
-    VolumeSummary,
+    BackendList, BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Tombstone,
+    Version, VolumeSummary,
 };
 #[cfg(any(test, fuzzing))]
 pub use self::journal::fuzz::fuzz_journal;

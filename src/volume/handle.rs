@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::RwLock;
 
@@ -61,6 +62,8 @@ pub struct Volume {
     pub(crate) follower: Option<Arc<Follower>>,
     /// Locked for reading while the follower updates the tree.
     pub(super) updating: RwLock<()>,
+    /// The sequence of the newest list of backends that a tombstone or etcd has supplied.
+    pub(super) newest_backend_list: AtomicU64,
     /// Stops the backends' probes and with them all reads. On a cluster's node, reads continue
     /// after `shutdown`, until the next session serves them.
     pub(super) reads_shutdown: Shutdown,

@@ -157,6 +157,7 @@ impl Volume {
             is_served: mode.is_served,
             follower: role.follower().cloned(),
             updating: RwLock::default(),
+            newest_backend_list: 0.into(),
             reads_shutdown,
             uses_spare_indexes: start.uses_spare_indexes(),
             folder_owner,

@@ -221,6 +221,13 @@ impl Discovered {
         })?;
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(not_found)?] };
+        for tombstone in survey.backends.iter().flat_map(|one| &one.heads.tombstone) {
+            let remaining = &tombstone.remaining.backends;
+            tracing::warn!(
+                ?remaining,
+                "this backend was removed from the volume; prefer a remaining one"
+            );
+        }
         // Disks that take turns at one path differ only in their markers.
         let pins_disks = (survey.heads().iter())
             .any(|head| head.manifest.backends.iter().any(|(_, url)| pinned_disk(url).is_some()));
@@ -425,7 +432,7 @@ fn discover(
         let mut new = Vec::new();
         let tombstones = survey.backends.iter().flat_map(|one| &one.heads.tombstone);
         for (id, url) in
-            best.manifest.backends.iter().chain(tombstones.flat_map(|one| &one.backends))
+            best.manifest.backends.iter().chain(tombstones.flat_map(|one| &one.remaining.backends))
         {
             let Ok(id) = id.parse() else { continue };
             let spec = BackendSpec { id, url: url.clone() }.without_auth();

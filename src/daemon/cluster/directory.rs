@@ -22,6 +22,7 @@ use super::etcd::{Change, Entry, Etcd};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
 use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::replication::BackendList;
 use crate::types::error::{Result, failed};
 use crate::types::{VolumeId, WriterId};
 use crate::volume::Volume;
@@ -36,11 +37,8 @@ const SUCCESSOR_LEASE: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VolumeRecord {
     pub id: VolumeId,
-    /// The backends' URLs by id, without their sources of credentials.
-    pub backends: BTreeMap<String, String>,
-    /// A checkpoint that lists these backends. A node with a later one knows better.
-    #[serde(default)]
-    pub sequence: u64,
+    #[serde(flatten)]
+    pub list: BackendList,
 }
 
 impl VolumeRecord {
@@ -49,7 +47,14 @@ impl VolumeRecord {
         let backends = public_urls(&volume.registry.specs());
         volume.events.flush();
         let sequence = volume.checkpointer.write_local().map_err(failed)?;
-        Ok(Self { id: volume.identity.id, backends, sequence })
+        let list = BackendList { sequence, backends, markers: volume.registry.markers() };
+        Ok(Self { id: volume.identity.id, list })
+    }
+
+    pub fn describes(&self, volume: &Volume) -> bool {
+        let mut markers = volume.registry.markers().into_iter();
+        self.list.backends == public_urls(&volume.registry.specs())
+            && markers.all(|(id, marker)| self.list.markers.get(&id) == Some(&marker))
     }
 }
 

@@ -24,11 +24,10 @@ use crate::daemon::state::DaemonState;
 use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::{ClusterNode, ClusterRole, NodeState};
 use crate::protocol::operations::status::report::VolumeState;
-use crate::replication::{Follower, Tombstone};
+use crate::replication::{BackendList, Follower, Tombstone};
 use crate::runtime::Shutdown;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::SHARED_TTL;
-use crate::volume::backend::membership::public_urls;
 use crate::volume::follow::handover::Standing;
 use crate::volume::follow::leftovers;
 use crate::volume::safety::Assessor;
@@ -150,9 +149,7 @@ impl Elector {
             return self.switch(&volume, NodeOptions::default()).map(drop);
         }
         let view = node.view();
-        if let Some(record) = newer_backends(&view, &volume) {
-            volume.learn_backends(&record.backends, record.sequence)?;
-        }
+        registered_backends(&view, &volume).map_or(Ok(()), |list| volume.learn_backends(list))?;
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
         progress.vacant = is_vacant.then(|| match progress.vacant {
             Some((epoch, since)) if epoch == view.epoch => (epoch, since),
@@ -206,10 +203,9 @@ impl Elector {
         let highest = volume.check_backends(force).map_err(cannot_lead)?;
         let is_reachable =
             |id: &String| id.parse().is_ok_and(|id| volume.registry.get(&id).is_some());
-        if force
-            && newer_backends(view, volume)
-                .is_some_and(|one| !one.backends.keys().any(is_reachable))
-        {
+        let newer =
+            registered_backends(view, volume).filter(|list| volume.is_before(list.sequence));
+        if force && newer.is_some_and(|one| !one.backends.keys().any(is_reachable)) {
             return Err(cannot_lead(failed(Tombstone::ONLY_REMOVED)));
         }
         let Some(lease) = node.valid_lease() else { return Ok(()) };
@@ -283,8 +279,7 @@ impl Elector {
             volume.checkpointer.reconcile_all(Duration::ZERO);
         }
         progress.conflicts = announced;
-        let backends = public_urls(&volume.registry.specs());
-        if view.volume.as_ref().is_none_or(|known| known.backends != backends) {
+        if view.volume.as_ref().is_none_or(|known| !known.describes(volume)) {
             node.bridge.block_on(node.directory.set_volume(&view, &VolumeRecord::of(volume)?))?;
         }
         // With a lease but without its backends, a leader blocks all writes.
@@ -447,11 +442,8 @@ fn cannot_lead(error: Error) -> Error {
     Error::new(error.code, format!("cannot lead: {error}{hint}"))
 }
 
-/// Returns etcd's list of backends, if it is newer than the list of a node that does not lead.
-fn newer_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v VolumeRecord> {
-    view.volume
-        .as_ref()
-        .filter(|record| record.id == volume.identity.id && volume.is_before(record.sequence))
+fn registered_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v BackendList> {
+    view.volume.as_ref().filter(|one| one.id == volume.identity.id).map(|one| &one.list)
 }
 
 /// Returns why a leader accepts no writes.

@@ -109,7 +109,7 @@ impl Joining<'_> {
         let mut specs = Settings::load(self.dir).map_err(usage)?.config.backends;
         for given in self.backends.iter().flat_map(|url| BackendSpec::parse(url, &[])) {
             if let Some(listed) =
-                listed_backends(&volume.backends).find(|one| one.is_same_place(&given))
+                listed_backends(&volume.list.backends).find(|one| one.is_same_place(&given))
                 && specs.iter().all(|own| own.id != listed.id && !own.is_same_place(&listed))
             {
                 specs.push(listed);
@@ -165,7 +165,7 @@ impl Joining<'_> {
     fn load(&self, volume: &VolumeRecord) -> Result<()> {
         let mut urls = self.backends.to_vec();
         let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
-        for spec in listed_backends(&volume.backends) {
+        for spec in listed_backends(&volume.list.backends) {
             if !given.iter().any(|own| own.is_same_place(&spec)) {
                 urls.push(spec.url);
             }

@@ -19,7 +19,7 @@ pub(super) use self::conflicts::id_of as conflict_id;
 pub(crate) use self::conflicts::{Conflict, Conflicts};
 pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
 pub(super) use self::heads::{manifest_names, manifest_prefix, volume_of};
-pub(crate) use self::tombstone::Tombstone;
+pub(crate) use self::tombstone::{BackendList, Tombstone};
 use super::checkpoint::local_manifests::{newest_local, newest_number};
 use super::error::ReplicationError;
 use crate::metadata::checkpoint::Manifest;

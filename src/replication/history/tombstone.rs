@@ -6,24 +6,35 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::heads::{manifest_names, manifest_prefix};
 use crate::backends::{Backend, ErrorKind};
 use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::Result;
-use crate::types::{Block, Cid, VolumeId};
+use crate::types::{BackendId, Block, Cid, VolumeId};
 
 const SUFFIX: &str = "-removed";
+
+/// A volume's backends, for the machines that may have missed a change to them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct BackendList {
+    /// The writer's checkpoint from which on the list holds.
+    pub sequence: u64,
+    /// The writer's URLs by id, without credentials.
+    pub backends: BTreeMap<String, String>,
+    /// Marker ids, which tell a reused id from another address of the same backend.
+    pub markers: BTreeMap<BackendId, Uuid>,
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Tombstone {
-    /// The writer's last checkpoint before the removal.
-    pub sequence: u64,
     /// The writer's URL of the removed backend.
     pub url: String,
-    /// The URLs of the remaining backends by id, without credentials.
-    pub backends: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub remaining: BackendList,
 }
 
 impl Tombstone {
@@ -40,15 +51,16 @@ impl Tombstone {
             Some((name.strip_prefix(&prefix)?.strip_suffix(SUFFIX)?.parse::<u64>().ok()?, *id))
         };
         let Some((sequence, id)) = names.iter().filter_map(parse).max() else { return Ok(None) };
-        if manifest_names(volume, names).last().is_some_and(|(newest, _)| *newest > sequence) {
+        if manifest_names(volume, names).last().is_some_and(|(newest, _)| *newest >= sequence) {
             return Ok(None);
         }
         // The name alone says that the backend is out of date.
-        let stored = match source.block(&id) {
+        let mut stored = match source.block(&id) {
             Err(error) if is_damage(&error) => Self::default(),
             bytes => serde_json::from_slice(&bytes?).unwrap_or_default(),
         };
-        Ok(Some(Self { sequence, ..stored }))
+        stored.remaining.sequence = sequence;
+        Ok(Some(stored))
     }
 
     pub async fn write(&self, backend: &dyn Backend, volume: &VolumeId) -> Result<()> {
@@ -57,7 +69,7 @@ impl Tombstone {
             Err(error) if error.kind != ErrorKind::Full => return Err(error.into()),
             _ => {}
         }
-        let name = format!("{}{:020}{SUFFIX}", manifest_prefix(volume), self.sequence);
+        let name = format!("{}{:020}{SUFFIX}", manifest_prefix(volume), self.remaining.sequence);
         Ok(backend.put_name(&name, &block.cid).await?)
     }
 }

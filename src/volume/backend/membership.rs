@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::backends::BackendSpec;
 use crate::config::Config;
 use crate::metadata::{EventKind, Namespace};
-use crate::replication::{Checkpointer, Events, Registry, Tombstone};
+use crate::replication::{BackendList, Checkpointer, Events, Registry, Tombstone};
 use crate::runtime::{Bridge, failpoint};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, VolumeId};
@@ -53,8 +53,9 @@ impl Membership {
         };
         let mut backends = public_urls(&self.registry.specs());
         let url = backends.remove(id.as_str()).unwrap_or_default();
-        let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
-        let tombstone = Tombstone { sequence, url, backends };
+        let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence) + 1;
+        let markers = self.registry.markers();
+        let tombstone = Tombstone { url, remaining: BackendList { sequence, backends, markers } };
         let write = tombstone.write(backend.as_ref(), &self.volume);
         self.bridge.wait_unless_stalled(TOMBSTONE_DEADLINE, write).map_err(failed)?.map_err(failed)
     }

@@ -47,7 +47,8 @@ impl Volume {
 
     /// Surveys the backends, and adds those that the tombstones of removed ones name.
     fn survey(&self) -> Result<Survey> {
-        let survey = Survey::run(
+        let specs = self.registry.specs();
+        let mut survey = Survey::run(
             self.identity.id,
             &self.registry.reachable(),
             &self.bridge,
@@ -56,6 +57,10 @@ impl Volume {
         for one in survey.backends.iter().filter(|_| self.registry.is_passive()) {
             one.heads.tombstone.iter().try_for_each(|found| self.leave_removed(&one.id, found))?;
         }
+        // An id that has moved meanwhile was surveyed at its old address.
+        let moved: Vec<_> =
+            self.registry.specs().into_iter().filter(|now| !specs.contains(now)).collect();
+        survey.backends.retain(|one| moved.iter().all(|spec| spec.id != one.id));
         Ok(survey)
     }
 

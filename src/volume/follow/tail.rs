@@ -1,13 +1,13 @@
 //! Updates the tree of an open follower.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::settings::{adopt_settings, listed_backends};
 use crate::backends::{BackendError, BackendSpec, ErrorKind};
 use crate::config::Config;
 use crate::metadata::BackendRecord;
-use crate::replication::{Head, Poll, ReplicationError, Tombstone, TreeReader};
+use crate::replication::{BackendList, Head, Poll, ReplicationError, Tombstone, TreeReader};
 use crate::runtime::Worker;
 use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, counted};
@@ -121,17 +121,25 @@ impl Volume {
         self.checkpointer.newest().is_none_or(|(manifest, _)| manifest.sequence < sequence)
     }
 
-    /// Adds those of the writer's `backends` that this node lacks, unless it has checkpoint
-    /// `sequence`. The writer's next checkpoint removes the obsolete ones.
-    pub(crate) fn learn_backends(
-        &self,
-        backends: &BTreeMap<String, String>,
-        sequence: u64,
-    ) -> Result<()> {
+    /// Adds the backends in `list` that this node has missed, and replaces those whose ids were
+    /// reused. The writer's next checkpoint removes the obsolete ones.
+    pub(crate) fn learn_backends(&self, list: &BackendList) -> Result<()> {
         let _alone = self.registry.arrange();
-        for listed in listed_backends(backends).filter(|_| self.is_before(sequence)) {
+        if self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed) > list.sequence {
+            return Ok(());
+        }
+        let is_newer = self.is_before(list.sequence);
+        let is_current = self
+            .checkpointer
+            .newest()
+            .is_some_and(|(manifest, _)| manifest.backends == list.backends);
+        let markers = self.registry.markers();
+        for listed in listed_backends(&list.backends).filter(|_| is_newer || is_current) {
+            let both = markers.get(&listed.id).zip(list.markers.get(&listed.id));
+            let is_reused = both.is_some_and(|(own, theirs)| own != theirs);
             let mut specs = self.registry.specs();
-            if specs.iter().all(|known| known.id != listed.id && !known.is_same_backend(&listed)) {
+            specs.retain(|own| !is_reused || own.id != listed.id || own.is_same_place(&listed));
+            if specs.iter().all(|own| own.id != listed.id && !own.is_same_backend(&listed)) {
                 tracing::info!(backend = %listed.id, "the volume has a new backend");
                 specs.push(listed.clone());
                 Config::set_backends(&self.dir, &specs).map_err(failed)?;
@@ -143,9 +151,8 @@ impl Volume {
 
     /// Finds the backends that have replaced a removed one.
     pub(super) fn leave_removed(&self, id: &BackendId, tombstone: &Tombstone) -> Result<()> {
-        let next = tombstone.sequence.saturating_add(1);
-        if self.is_before(next) {
-            return self.learn_backends(&tombstone.backends, next);
+        if self.is_before(tombstone.remaining.sequence) {
+            return self.learn_backends(&tombstone.remaining);
         }
         // The writer may have given the id to another backend.
         let _alone = self.registry.arrange();

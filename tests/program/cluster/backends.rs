@@ -114,3 +114,30 @@ fn joining_never_creates_a_second_volume() {
     write_synced(&a.path("file"), "data").unwrap();
     await_file(&site.mount("c", "worker", &[]), "file", "data");
 }
+
+#[test]
+fn reused_id_leads_to_the_new_backend() {
+    for has_tombstone in [false, true] {
+        let Some(world) = World::mountable("backends::reused") else { return };
+        let Some(mut site) = Site::start(&world, "backends::reused") else { return };
+        site.backend = world.backend_url("old");
+        site.init();
+        let a = site.mount("a", "master", &[]);
+        site.join("b").umount().ok();
+        let aside = world.path(if has_tombstone { "old" } else { "unplugged" });
+        fs::rename(world.path("old"), &aside).unwrap();
+        site.cairn("a", &["backend", "add", &world.backend_url("mid")]).ok();
+        site.cairn("a", &["backend", "remove", "old", "--force"]).ok();
+        let new = format!("file://{}?domain=new&id=old", world.text("new"));
+        site.cairn("a", &["backend", "replace", "mid", &new, "--wait"]).ok();
+        write_synced(&a.path("later"), "later").unwrap();
+        wait_until("etcd has the new backend", || {
+            site.etcd.control(&["get", "/cairn/lab/volume"]).ok().stdout.contains("domain=new")
+        });
+        a.umount().ok();
+        fs::rename(aside, world.path("old")).unwrap();
+        let b = site.join("b");
+        site.await_states("b", &["down", "leader"]);
+        assert_eq!(fs::read_to_string(b.path("later")).unwrap(), "later");
+    }
+}
