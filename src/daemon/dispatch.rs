@@ -58,8 +58,10 @@ impl DaemonState {
         // These wait for other nodes, and must not keep a replaced session open meanwhile.
         match message.name() {
             GetCluster::NAME => {
+                // The dashboard polls, which must cost the backends nothing.
+                let status = if client == 0 { Node::status } else { Node::checked_status };
                 return message
-                    .serve(|GetCluster {}| Ok::<_, Error>(self.node().map(|node| node.status())));
+                    .serve(|GetCluster {}| Ok::<_, Error>(self.node().map(|node| status(node))));
             }
             PromoteNode::NAME => return message.serve(|request| self.member()?.promote(request)),
             LeaveCluster::NAME => return message.serve(|request| self.member()?.remove(request)),

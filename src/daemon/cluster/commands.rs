@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::directory::{Successor, View};
 use super::node::Node;
 use super::peer::client::Peer;
-use super::peer::messages::PeerRequest;
+use super::peer::messages::{PeerRequest, Reply};
 use crate::protocol::operations::status::cluster::{
     ClusterNode, ClusterRole, ClusterStatus, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
 };
@@ -57,6 +57,25 @@ impl Node {
         }
     }
 
+    /// Like [`Node::status`], and has the possible successors survey their backends. An idle node
+    /// notices an outage only at its next probe.
+    pub(crate) fn checked_status(&self) -> ClusterStatus {
+        let mut status = self.status();
+        let check = async |node: &mut ClusterNode| {
+            let request = PeerRequest::CheckCandidate { force: false };
+            if node.state == NodeState::Follower
+                && node.can_lead == Some(true)
+                && let Some(peer) = self.peer(&node.id)
+                && let Ok(Reply::Error(error)) = peer.request(&request, Some(STATE_TIMEOUT)).await
+            {
+                node.can_lead = Some(false);
+                node.obstacle = Some(error.one_line());
+            }
+        };
+        self.bridge.block_on(join_all(status.nodes.iter_mut().map(check)));
+        status
+    }
+
     /// Notes whether a leader has lost all of its possible successors.
     pub(super) fn check_successors(&self) {
         let view = self.view();
@@ -94,7 +113,8 @@ impl Node {
         }
         if !view.is_led_by(&id) {
             let check = PeerRequest::CheckCandidate { force: request.force };
-            self.bridge.block_on(peer.call::<()>(&check, CANDIDATE_TIMEOUT))?;
+            let checked = self.bridge.block_on(peer.call::<()>(&check, CANDIDATE_TIMEOUT));
+            checked.map_err(|error| error.after(&format!("node \"{id}\" cannot lead")))?;
             let successor = Successor { node: id, force: request.force };
             if view.leader.is_some()
                 || !self.bridge.block_on(self.directory.vacate(&view, Some(&successor)))?

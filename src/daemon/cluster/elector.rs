@@ -395,12 +395,11 @@ impl Elector {
 
     pub(super) fn check_candidate(&self, force: bool) -> Result<()> {
         let volume = self.state.volume()?;
-        let checked = match (self.node.valid_lease(), volume.disk_obstacle().filter(|_| !force)) {
+        match (self.node.valid_lease(), volume.disk_obstacle().filter(|_| !force)) {
             (None, _) => Err(busy(NO_LEASE)),
             (_, Some(obstacle)) => Err(busy(obstacle)),
             _ => volume.check_backends(force).map(drop),
-        };
-        checked.map_err(|error| error.after(&format!("node \"{}\" cannot lead", self.node.id)))
+        }
     }
 
     pub(super) fn describe(&self) -> Result<ClusterNode> {

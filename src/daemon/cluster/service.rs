@@ -155,7 +155,12 @@ impl ClusterService {
             match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
                 (NodeState::Leader, ..) => break "is the leader".to_owned(),
                 (NodeState::Follower, Some(leader), _) => {
-                    let obstacle = self.elector.describe()?.obstacle;
+                    let obstacle = self
+                        .elector
+                        .state
+                        .volume()?
+                        .policy_obstacle()
+                        .filter(|_| role != ClusterRole::Leecher);
                     let warning = obstacle.map(|cause| format!(". It cannot take over: {cause}"));
                     break format!(
                         "follows node \"{leader}\", and is read-only while it does{}",

@@ -40,21 +40,17 @@ impl Volume {
         Ok(())
     }
 
-    /// Returns why a failover to this node would not restore writes. It sends no request.
-    pub(crate) fn failover_obstacle(&self) -> Option<String> {
-        let specs = self.registry.specs();
-        let is_writable =
-            |id: &BackendId| specs.iter().all(|spec| spec.id != *id || !spec.is_read_only());
-        let mut statuses = self.registry.statuses().into_iter();
-        if let Some(down) =
-            statuses.find(|one| one.state == BackendState::Down && is_writable(&one.id))
-        {
-            let cause = cause_and_hint(&down.last_error);
-            return Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id));
-        }
+    fn may_write_to(&self, id: &BackendId) -> bool {
+        self.registry.specs().iter().all(|spec| spec.id != *id || !spec.is_read_only())
+    }
+
+    /// Returns why this node could not make the copies that the policy requires.
+    pub(crate) fn policy_obstacle(&self) -> Option<String> {
         let policy = self.policy_in_effect();
-        let copies =
-            self.registry.places().with(&DomainSet::default(), &policy, |one| is_writable(&one.id));
+        let copies = self
+            .registry
+            .places()
+            .with(&DomainSet::default(), &policy, |one| self.may_write_to(&one.id));
         if copies < usize::from(policy.min) {
             let replica = if self.registry.is_local_cache() {
                 ", or mount it with --local-role replica"
@@ -66,7 +62,21 @@ impl Volume {
                 policy.min
             ));
         }
+        None
+    }
+
+    /// Returns why a failover to this node would not restore writes. It sends no request.
+    pub(crate) fn failover_obstacle(&self) -> Option<String> {
+        let mut statuses = self.registry.statuses().into_iter();
+        if let Some(down) =
+            statuses.find(|one| one.state == BackendState::Down && self.may_write_to(&one.id))
+        {
+            let cause = cause_and_hint(&down.last_error);
+            return Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id));
+        }
         let following = self.follower.as_deref().map(following);
-        self.disk_obstacle().or_else(|| stale_cause(following.as_ref()?).cloned())
+        self.policy_obstacle()
+            .or_else(|| self.disk_obstacle())
+            .or_else(|| stale_cause(following.as_ref()?).cloned())
     }
 }
