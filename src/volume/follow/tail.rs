@@ -105,6 +105,10 @@ impl Volume {
     fn attach(&self, spec: BackendSpec) {
         let id = spec.id.clone();
         let closed = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
+        if self.registry.specs().iter().any(|own| own.id == id && !own.is_same_place(&spec)) {
+            // A change would keep the handle of the old address until the new one opens.
+            self.registry.remove(&id);
+        }
         if self.registry.contains(&id) {
             self.registry.change(spec, closed);
         } else {
