@@ -587,7 +587,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Poisoned` after a failed sync.
-    pub(crate) fn check_poison(&self) -> Result<()> {
+    pub fn check_poison(&self) -> Result<()> {
         if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
     }
 
