@@ -11,6 +11,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
 
+use super::appends::Appends;
 use super::caller::Caller;
 use super::error::{Result, VfsError};
 use super::filesystem::Vfs;
@@ -39,13 +40,18 @@ pub(crate) struct ActiveVfs {
     current: Arc<RwLock<Arc<Vfs>>>,
     /// On a mount whose tree other machines change: each file's version and ctime at its last open.
     opened: Option<Cache<Ino, (u64, Timestamp)>>,
+    appends: Option<Appends>,
 }
 
 impl ActiveVfs {
     /// `is_shared` says that another machine writes the tree, or may do so later.
     pub fn new(vfs: Arc<Vfs>, is_shared: bool) -> Arc<Self> {
         let opened = is_shared.then(|| Cache::new(CACHED_FILES));
-        Arc::new(Self { current: Arc::new(RwLock::new(vfs)), opened })
+        Arc::new(Self {
+            current: Arc::new(RwLock::new(vfs)),
+            opened,
+            appends: is_shared.then(Appends::new),
+        })
     }
 
     /// Returns the filesystem, which is not replaced while the guard exists.
@@ -79,7 +85,9 @@ impl ActiveVfs {
         let Ok(record) = vfs.attributes.get(ino) else { return false };
         let before = opened.get(&ino);
         opened.insert(ino, (record.version, record.ctime));
-        before == Some((record.version, record.ctime))
+        let appends = self.appends.as_ref().filter(|_| !vfs.base.following.is_following());
+        appends.is_some_and(|appends| appends.note_open(ino, &record))
+            || before == Some((record.version, record.ctime))
     }
 
     /// Returns whether another machine may have changed an open file and set its mtime back, so
@@ -95,6 +103,10 @@ impl ActiveVfs {
     }
 
     fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
+        if self.appends.as_ref().is_some_and(|appends| appends.is_growing(ino, &record)) {
+            // The kernel passes a reply that this overtakes on to `stat`, but does not apply it.
+            self.get().base.kernel.invalidate_attributes(ino);
+        }
         let times = self.cache_times(may_keep && !self.hides_change(ino, &record));
         Entry { ino, record, times }
     }
@@ -151,6 +163,7 @@ impl ActiveVfs {
     pub fn replace(&self, new: Arc<Vfs>) {
         let mut current = self.current.write();
         new.take_over_from(&current);
+        self.appends.iter().for_each(Appends::clear);
         std::mem::replace(&mut *current, new).base.locks.wake_readers();
     }
 }
@@ -355,6 +368,9 @@ impl Operations for ActiveVfs {
     }
 
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
+        if let Some(appends) = &self.appends {
+            appends.note_write(at.ino, at.offset, data.len());
+        }
         let vfs = Arc::clone(&self.get());
         let fetched = FetchedBlocks::default();
         let attempt = move |vfs: &Vfs, data: &[u8]| {

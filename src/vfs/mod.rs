@@ -13,6 +13,7 @@
 //! while it waits for a backend; see `read::demand_fetch` and `ops::sync`.
 
 mod active;
+mod appends;
 mod base;
 mod block_index;
 mod cache;

@@ -1,0 +1,74 @@
+//! Tracks the files that programs append to on a mount that other machines share.
+//!
+//! On such a mount the kernel drops a file's pages when it sees a new mtime. If that happens during
+//! an append, a reader can load the last page again before the write arrives here. The file then
+//! grows over the zeros at the end of that page (`fuse_fill_write_pages` unlocks it early). The
+//! kernel must therefore not learn of an mtime that only its own appends have changed.
+
+use std::time::{Duration, Instant};
+
+use quick_cache::sync::Cache;
+
+use crate::metadata::InodeRecord;
+use crate::types::Ino;
+
+const TRACKED_FILES: usize = 16_384;
+const MIN_PAGE_BYTES: u64 = 4096;
+/// How long after an append the next one is expected. The kernel caches no attributes meanwhile.
+const QUIET: Duration = Duration::from_mins(1);
+
+#[derive(Clone, Copy)]
+struct Tracked {
+    /// The mode, owner and group that the kernel is known to have.
+    permissions: [u32; 3],
+    /// The time and end offset of the last write that began within a page.
+    last_write: Option<(Instant, u64)>,
+}
+
+impl Tracked {
+    fn recent_end(&self) -> Option<u64> {
+        self.last_write.filter(|(at, _)| at.elapsed() < QUIET).map(|(_, end)| end)
+    }
+}
+
+fn permissions(record: &InodeRecord) -> [u32; 3] {
+    [u32::from(record.mode), record.uid, record.gid]
+}
+
+pub(super) struct Appends(Cache<Ino, Tracked>);
+
+impl Appends {
+    pub fn new() -> Self {
+        Self(Cache::new(TRACKED_FILES))
+    }
+
+    /// Notes an open on the writer. Returns whether there was an earlier one, since which every
+    /// change to the data has passed through the kernel.
+    pub fn note_open(&self, ino: Ino, record: &InodeRecord) -> bool {
+        let known = self.0.get(&ino);
+        if known.is_none_or(|file| file.recent_end().is_none()) {
+            self.0.insert(ino, Tracked { permissions: permissions(record), last_write: None });
+        }
+        known.is_some()
+    }
+
+    pub fn note_write(&self, ino: Ino, offset: u64, len: usize) {
+        let is_partial = !offset.is_multiple_of(MIN_PAGE_BYTES);
+        if let Some(file) = self.0.get(&ino).filter(|file| is_partial || file.last_write.is_some())
+        {
+            let last_write = Some((Instant::now(), offset.saturating_add(len as u64)));
+            self.0.insert(ino, Tracked { last_write, ..file });
+        }
+    }
+
+    /// Returns whether a file is being appended to, and the kernel has its size and permissions.
+    pub fn is_growing(&self, ino: Ino, record: &InodeRecord) -> bool {
+        self.0.get(&ino).is_some_and(|file| {
+            file.recent_end() == Some(record.size) && file.permissions == permissions(record)
+        })
+    }
+
+    pub fn clear(&self) {
+        self.0.clear();
+    }
+}
