@@ -1,5 +1,7 @@
 //! [`JournalStore`]: the named objects in which a backend keeps the replicated journal.
 
+pub(crate) mod vote;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 
@@ -52,6 +54,11 @@ pub trait JournalStore: Send + Sync {
     /// Returns the cipher that callers must apply to records. Use it only after a call to the
     /// backend has succeeded, which loads its keys.
     fn cipher(&self) -> Option<&dyn RecordCipher> {
+        None
+    }
+
+    /// Returns the store as a voter, if it refuses the writes of former leaders by itself.
+    fn voter(&self) -> Option<&dyn vote::Voter> {
         None
     }
 

@@ -52,7 +52,7 @@ pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{is_public, plaintext_warning, public_warning};
 pub(crate) use self::http::client as http_client;
 pub(crate) use self::http::trust::Trust;
-pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCipher};
+pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCipher, vote};
 pub use self::kinds::cluster::ClusterBackend;
 pub use self::kinds::dir::DirBackend;
 pub(crate) use self::kinds::dir::marker_at;

@@ -1,8 +1,10 @@
 //! Serves the journal of a storage node's store.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
@@ -10,26 +12,23 @@ use serde::Deserialize;
 use super::auth::role::require_role;
 use super::error::HttpResult;
 use super::state::{Node, SharedNode};
+use super::votes;
 use crate::backends::peer::wire::{ASKED_MAX, JournalSupport, Role};
-use crate::backends::{BackendError, ErrorKind, JournalMode, JournalStore};
+use crate::backends::{BackendError, ErrorKind, JournalMode};
 
 /// The longest segment that a writer creates in a store that it opens directly.
 const MAX_SEGMENT_BYTES: u64 = 128 << 20;
 const MAX_NAME_BYTES: usize = 200;
 
-fn journal(node: &Node) -> Result<&dyn JournalStore, BackendError> {
-    // The node cannot apply its own store's encryption to a client's segments.
-    let plain = node.backend.journal().filter(|journal| journal.cipher().is_none());
-    plain.ok_or_else(|| BackendError::new(ErrorKind::Unsupported, "the store has no journal"))
-}
-
 pub(super) fn support(node: &Node) -> Option<JournalSupport> {
-    Some(JournalSupport { exclusive: journal(node).ok()?.mode() != JournalMode::Overwrite })
+    let exclusive = node.journal().ok()?.mode() != JournalMode::Overwrite;
+    Some(JournalSupport { exclusive, votes: exclusive })
 }
 
 /// Keeps a name inside the journal's folder.
 fn check_name(name: &str) -> Result<(), BackendError> {
     let is_valid = name.len() <= MAX_NAME_BYTES
+        && !name.starts_with(votes::PREFIX)
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
     is_valid.then_some(()).ok_or_else(|| BackendError::invalid("invalid segment name"))
@@ -38,7 +37,9 @@ fn check_name(name: &str) -> Result<(), BackendError> {
 /// `GET /v1/journal`: returns the names and lengths of the segments.
 pub(super) async fn list(State(node): State<SharedNode>) -> HttpResult {
     let _complete = node.segment_writes.write().await;
-    Ok(Json(journal(&node)?.list_segments().await?).into_response())
+    let mut segments = node.journal()?.list_segments().await?;
+    segments.retain(|(name, _)| !name.starts_with(votes::PREFIX));
+    Ok(Json(segments).into_response())
 }
 
 #[derive(Deserialize)]
@@ -55,7 +56,7 @@ pub(super) async fn read(
     check_name(&name)?;
     // A client that repeats a write reads the segment to learn that it is durable.
     drop(node.segment_writes.write().await);
-    let data = journal(&node)?.read_segment(&name, wanted.length.min(MAX_SEGMENT_BYTES)).await?;
+    let data = node.journal()?.read_segment(&name, wanted.length.min(MAX_SEGMENT_BYTES)).await?;
     Ok(data
         .ok_or_else(|| BackendError::new(ErrorKind::NotFound, "no such segment"))?
         .into_response())
@@ -66,18 +67,17 @@ pub(super) async fn create(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
     Path(name): Path<String>,
+    headers: HeaderMap,
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Write)?;
     check_name(&name)?;
     let data = node.body(body).await?;
-    // A task of its own keeps the lock if the client disconnects.
-    let write = tokio::spawn(async move {
+    let is_new = votes::unless_fenced(Arc::clone(&node), &headers, async move {
         let _writing = node.segment_writes.read().await;
-        journal(&node)?.create_segment(&name, data).await
-    });
-    let is_new =
-        write.await.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))??;
+        node.journal()?.create_segment(&name, data).await
+    })
+    .await?;
     Ok(Json(is_new).into_response())
 }
 
@@ -85,6 +85,7 @@ pub(super) async fn create(
 pub(super) async fn trim(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
+    headers: HeaderMap,
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
@@ -95,6 +96,9 @@ pub(super) async fn trim(
         return Err(BackendError::invalid(format!("at most {ASKED_MAX} names in a request")).into());
     }
     names.iter().try_for_each(|name| check_name(name))?;
-    journal(&node)?.delete_segments(&names).await?;
+    votes::unless_fenced(Arc::clone(&node), &headers, async move {
+        node.journal()?.delete_segments(&names).await
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -15,6 +15,7 @@ mod source;
 mod state;
 #[cfg(test)]
 mod tests;
+mod votes;
 
 pub(crate) use self::gateway::response::disposition_text;
 pub use self::gateway::routes::files;

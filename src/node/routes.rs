@@ -6,8 +6,8 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::response::Response;
 use axum::routing::{get, post, put};
@@ -19,7 +19,7 @@ use super::error::{HttpError, HttpResult};
 use super::gateway::state::Gateway;
 use super::source::StoreSource;
 use super::state::SharedNode;
-use super::{gateway, journal};
+use super::{gateway, journal, votes};
 use crate::backends::peer::wire::{
     ASKED_MAX, About, Description, FORMAT, Page, Role, Stored, presence_text,
 };
@@ -108,13 +108,18 @@ pub(super) async fn has(State(node): State<SharedNode>, body: Body) -> HttpResul
 /// `POST /v1/delete`: deletes the listed blocks.
 pub(super) async fn delete(
     State(node): State<SharedNode>,
+    headers: HeaderMap,
     Extension(role): Extension<Role>,
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
     let cids = cids_of(&node.body(body).await?)?;
     let distinct: HashSet<&Cid> = cids.iter().collect();
-    node.backend.delete_many(&distinct.into_iter().copied().collect::<Vec<_>>()).await?;
+    let cids: Vec<Cid> = distinct.into_iter().copied().collect();
+    votes::unless_fenced(Arc::clone(&node), &headers, async move {
+        node.backend.delete_many(&cids).await
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -156,6 +161,7 @@ pub(super) async fn names(
 /// `PUT /v1/names/NAME`: points the name at the CID in the body.
 pub(super) async fn put_name(
     State(node): State<SharedNode>,
+    headers: HeaderMap,
     Extension(role): Extension<Role>,
     Path(name): Path<String>,
     body: Body,
@@ -163,22 +169,29 @@ pub(super) async fn put_name(
     require_role(role, Role::Write)?;
     check::name(&name)?;
     let cids = cids_of(&node.body(body).await?)?;
-    let [cid] = &cids[..] else {
+    let [cid] = cids[..] else {
         return Err(invalid("the request body must contain exactly one CID".to_owned()));
     };
-    node.backend.put_name(&name, cid).await?;
+    votes::unless_fenced(Arc::clone(&node), &headers, async move {
+        node.backend.put_name(&name, &cid).await
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `DELETE /v1/names/NAME`: removes the name.
 pub(super) async fn delete_name(
     State(node): State<SharedNode>,
+    headers: HeaderMap,
     Extension(role): Extension<Role>,
     Path(name): Path<String>,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
     check::name(&name)?;
-    node.backend.delete_name(&name).await?;
+    votes::unless_fenced(Arc::clone(&node), &headers, async move {
+        node.backend.delete_name(&name).await
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -220,6 +233,8 @@ pub(super) fn router(node: SharedNode) -> Router {
         .route("/v1/journal", get(journal::list))
         .route("/v1/journal/{name}", get(journal::read).put(journal::create))
         .route("/v1/trim", post(journal::trim))
+        .route("/v1/votes", post(votes::advance))
+        .route("/v1/votes/{volume}", get(votes::read))
         .route("/v1/usage", get(usage))
         .route("/v1/probe", post(probe))
         .route("/v1/compact", post(compact))

@@ -3,18 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::StatusCode;
 use tokio::sync::{RwLock, Semaphore};
 use uuid::Uuid;
 
 use super::error::HttpError;
+use super::votes::Votes;
 use crate::backends::peer::wire::BODY_MAX;
-use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::backends::{Backend, BackendError, ErrorKind, JournalStore};
 
 /// Maximum number of request bodies received concurrently. Each is buffered in memory.
 const MAX_CONCURRENT_BODIES: usize = 8;
 
+/// Small bodies have their own limit, so that the uploads of a frozen leader hold up no election.
+const MAX_SMALL_BODIES: usize = 64;
+const SMALL_BODY_BYTES: u64 = 1 << 20;
 /// Time limit for receiving a request body.
 const BODY_DEADLINE: Duration = Duration::from_mins(2);
 
@@ -25,7 +29,9 @@ pub(super) struct Node {
     /// Shared by the writers of journal segments. A listing excludes them, so that it shows no
     /// partial segment.
     pub(super) segment_writes: RwLock<()>,
+    pub(super) votes: Votes,
     bodies: Semaphore,
+    small_bodies: Semaphore,
 }
 
 pub(super) type SharedNode = Arc<Node>;
@@ -48,13 +54,23 @@ impl Node {
             backend,
             store,
             segment_writes: RwLock::default(),
+            votes: Votes::default(),
+            small_bodies: Semaphore::new(MAX_SMALL_BODIES),
             bodies: Semaphore::new(MAX_CONCURRENT_BODIES),
         }))
     }
 
+    pub(super) fn journal(&self) -> Result<&dyn JournalStore, BackendError> {
+        // The node cannot apply its own store's encryption to a client's segments.
+        let plain = self.backend.journal().filter(|journal| journal.cipher().is_none());
+        plain.ok_or_else(|| BackendError::new(ErrorKind::Unsupported, "the store has no journal"))
+    }
+
     /// Reads a whole request body, subject to the concurrency, size and time limits.
     pub(super) async fn body(&self, body: Body) -> Result<Bytes, HttpError> {
-        let _permit = self.bodies.acquire().await.map_err(|closed| {
+        let is_small = body.size_hint().upper().is_some_and(|len| len <= SMALL_BODY_BYTES);
+        let permits = if is_small { &self.small_bodies } else { &self.bodies };
+        let _permit = permits.acquire().await.map_err(|closed| {
             HttpError::from(BackendError::new(ErrorKind::Unavailable, closed.to_string()))
         })?;
         match tokio::time::timeout(BODY_DEADLINE, to_bytes(body, BODY_MAX)).await {

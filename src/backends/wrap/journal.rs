@@ -7,6 +7,7 @@ use super::around::{Around, Wrapped};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::operation::Operation;
+use crate::backends::vote::Voter;
 
 impl<A> Wrapped<A> {
     fn inner_journal(&self) -> Result<&dyn JournalStore> {
@@ -19,6 +20,10 @@ impl<A> Wrapped<A> {
 impl<A: Around> JournalStore for Wrapped<A> {
     fn mode(&self) -> JournalMode {
         self.inner.journal().map_or(JournalMode::Overwrite, JournalStore::mode)
+    }
+
+    fn voter(&self) -> Option<&dyn Voter> {
+        self.inner.journal()?.voter()
     }
 
     fn takes_records(&self) -> bool {

@@ -3,11 +3,14 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use reqwest::Method;
+use serde_json::json;
 
 use super::wire::ASKED_MAX;
 use super::{NOTHING, PeerBackend, TEXT};
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::journal::{JournalMode, JournalStore};
+use crate::backends::vote::{InSyncSet, Term, Vote, Voter};
+use crate::types::VolumeId;
 
 /// Enough for 600,000 segments.
 const LISTING_MAX: usize = 64 << 20;
@@ -20,6 +23,10 @@ impl JournalStore for PeerBackend {
         } else {
             JournalMode::Overwrite
         }
+    }
+
+    fn voter(&self) -> Option<&dyn Voter> {
+        self.journal.filter(|journal| journal.votes).map(|_| self as &dyn Voter)
     }
 
     fn takes_records(&self) -> bool {
@@ -51,5 +58,22 @@ impl JournalStore for PeerBackend {
             self.ask(Method::POST, "v1/trim", (TEXT, part.join("\n").into())).await?;
         }
         Ok(())
+    }
+}
+
+#[async_trait]
+impl Voter for PeerBackend {
+    fn bind(&self, term: Term) {
+        self.way.term.get_or_init(|| json!(term).to_string());
+    }
+
+    async fn read_vote(&self, volume: VolumeId) -> Result<Vote> {
+        self.way.parse(&self.ask(Method::GET, &format!("v1/votes/{volume}"), NOTHING).await?)
+    }
+
+    async fn advance(&self, set: Option<&InSyncSet>) -> Result<Vote> {
+        self.refuse_writes()?;
+        let body = ("application/json", json!(set).to_string().into());
+        self.way.parse(&self.ask(Method::POST, "v1/votes", body).await?)
     }
 }

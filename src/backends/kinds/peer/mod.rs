@@ -9,6 +9,7 @@ mod journal;
 pub mod wire;
 
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -34,6 +35,7 @@ use crate::backends::http::send_queues::SendQueues;
 use crate::backends::journal::JournalStore;
 use crate::backends::pacing::{admit_download, admit_request};
 use crate::backends::settings::PlaceOptions;
+use crate::backends::vote::TERM_HEADER;
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::runtime::progress::Transfer;
 use crate::types::{Block, Cid};
@@ -57,6 +59,8 @@ struct NodeClient {
     token: Option<HeaderValue>,
     /// ID of the store that was opened. Responses from any other store are rejected.
     store: Option<Uuid>,
+    /// The value of the header that names the leader, in a leader's session.
+    term: OnceLock<String>,
 }
 
 impl NodeClient {
@@ -88,7 +92,7 @@ impl NodeClient {
         let queues = SendQueues::default();
         let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
             .map_err(|error| invalid(error.into()))?;
-        Ok(Self { client, queues, base, at, token, store: None })
+        Ok(Self { client, queues, base, at, token, store: None, term: OnceLock::new() })
     }
 
     /// Sends a request and converts unsuccessful responses to errors. `path` includes the query
@@ -106,6 +110,9 @@ impl NodeClient {
         let mut request = self.client.request(method, url);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.clone());
+        }
+        if let Some(term) = self.term.get() {
+            request = request.header(TERM_HEADER, term);
         }
         if let Some(range) = range {
             request = request.header(RANGE, range);

@@ -62,6 +62,9 @@ pub(crate) struct Description {
 pub(crate) struct JournalSupport {
     /// Creating a segment never replaces one.
     pub exclusive: bool,
+    /// The node serves `/v1/votes`.
+    #[serde(default)]
+    pub votes: bool,
 }
 
 /// Body of an error response.

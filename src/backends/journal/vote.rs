@@ -1,0 +1,85 @@
+//! What a storage node remembers of a cluster: the newest leader, and the in-sync set.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::backends::error::Result;
+use crate::types::{BackendId, VolumeId, WriterId};
+
+/// The request header in which a leader sends its [`Term`], as JSON.
+pub(crate) const TERM_HEADER: &str = "cairn-term";
+
+/// Backend ids by store id. A wiped store keeps the first and loses the second.
+pub(crate) type Stores = BTreeMap<Uuid, BackendId>;
+
+/// The session of an elected leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Term {
+    pub volume: VolumeId,
+    pub epoch: u64,
+    pub session: WriterId,
+}
+
+/// The voters of a volume, and those of them that have every acknowledged write.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InSyncSet {
+    pub epoch: u64,
+    pub version: u64,
+    pub voters: Stores,
+    pub members: BTreeSet<Uuid>,
+    /// The journal streams of the recent leaders whose acknowledged writes the members have.
+    pub streams: Vec<WriterId>,
+}
+
+impl InSyncSet {
+    /// Replaces `known` if this set is newer.
+    pub fn update(&self, known: &mut Option<Self>) {
+        if known.as_ref().is_none_or(|old| (old.epoch, old.version) < (self.epoch, self.version)) {
+            *known = Some(self.clone());
+        }
+    }
+
+    pub fn majority(&self) -> usize {
+        (self.voters.len() / 2 + 1).min(self.voters.len())
+    }
+}
+
+/// The durable state of one store for one volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vote {
+    pub term: Option<Term>,
+    pub in_sync: Option<InSyncSet>,
+}
+
+impl Vote {
+    pub fn epoch(&self) -> u64 {
+        self.term.map_or(0, |term| term.epoch)
+    }
+
+    /// An epoch belongs to one session, even if a restored etcd hands it out again.
+    pub fn admits(&self, term: &Term) -> bool {
+        self.term.is_none_or(|own| own == *term || own.epoch < term.epoch)
+    }
+
+    /// Returns the state after a request of `term`, unless that is fenced.
+    pub fn advanced(&self, term: &Term, set: Option<&InSyncSet>) -> Option<Self> {
+        let mut in_sync = self.in_sync.clone();
+        set.inspect(|set| set.update(&mut in_sync));
+        self.admits(term).then_some(Self { term: Some(*term), in_sync })
+    }
+}
+
+/// A store that can take part in elections. Its calls bypass the limits and retries of a backend.
+#[async_trait]
+pub trait Voter: Send + Sync {
+    /// Sends `term` with every later request, so that the store can refuse it once it is over.
+    fn bind(&self, term: Term);
+
+    async fn read_vote(&self, volume: VolumeId) -> Result<Vote>;
+
+    /// Durably fences the terms before the bound one, and stores `set` if it is newer.
+    async fn advance(&self, set: Option<&InSyncSet>) -> Result<Vote>;
+}
