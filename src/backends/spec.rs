@@ -159,6 +159,10 @@ impl BackendSpec {
         self.keeping(|key| key != setting, &[])
     }
 
+    pub(crate) fn is_storage_node(&self) -> bool {
+        self.url.split([':', '+']).next() == Some("cairn")
+    }
+
     pub(crate) fn is_removable(&self) -> bool {
         Removable::of(&self.url).is_some() && self.path().is_some()
     }

@@ -21,6 +21,7 @@ use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request};
+use crate::replication::{Level, Policy};
 use crate::types::error::{Failure, PathError, Result, busy, failed};
 use crate::types::{Ino, printable_path};
 use crate::volume::lookup::vfs_failure;
@@ -85,7 +86,8 @@ impl DaemonState {
         loop {
             let volume = self.volume()?;
             let is_current = match (&volume.follower, self.node.get()) {
-                (Some(_), _) => volume.catch_up(),
+                (Some(_), Some(node)) => node.catch_up(&volume),
+                (Some(_), None) => volume.catch_up(),
                 (None, Some(node)) => node.confirm_leading(&volume),
                 (None, None) => Ok(!volume.registry.is_fenced()),
             };
@@ -130,6 +132,13 @@ impl DaemonState {
             let volume = self.volume()?;
             if changes_tree(message) {
                 self.replicate_tree(&volume)?;
+            } else if volume.registry.voting.has_voters()
+                && volume.registry.voting.obstacle().is_none()
+            {
+                volume
+                    .checkpointer
+                    .acknowledge(&Policy { level: Level::Progressive, ..Policy::default() })
+                    .map_err(failed)?;
             } else {
                 volume.checkpointer.checkpoint_within(false, CHECKPOINT_WAIT).map_err(failed)?;
             }

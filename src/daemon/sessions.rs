@@ -9,6 +9,7 @@ use super::state::DaemonState;
 use crate::admin::backup::locks::LockedTargets;
 use crate::admin::files::names::NameEditor;
 use crate::admin::schedule::scheduler::Scheduler;
+use crate::replication::voting::Keeper;
 use crate::replication::{ContentName, Peers};
 use crate::types::error::{Result, failed};
 use crate::vfs::ActiveVfs;
@@ -26,6 +27,10 @@ use crate::volume::{Volume, VolumeMode};
 /// Starts the workers, which end on the volume's shutdown signal.
 pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -> Result<()> {
     let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
+    if volume.registry.peers().is_some() {
+        Keeper::start(&volume.replicator, &volume.checkpointer, volume.shutdown.clone())
+            .map_err(no_thread)?;
+    }
     Monitor::start(volume).map_err(no_thread)?;
     super::log_file::start_rotation(volume).map_err(no_thread)?;
     Hooks::start(volume).map_err(no_thread)?;
@@ -82,9 +87,15 @@ impl Sessions {
         peers: Arc<dyn Peers>,
     ) -> Result<Arc<Volume>> {
         let active = self.active.lock().clone().ok_or_else(|| failed("the mount has ended"))?;
+        let deferred = old.dispensable_backends(options.force);
         old.quiesce();
         let intent = if options.epoch.is_some() { Intent::TakeOver } else { Intent::Inspect };
-        let node = NodeOptions { handover: Some(old.handover()), ..options };
+        let node = NodeOptions {
+            handover: Some(old.handover()),
+            in_sync: old.registry.voting.known(),
+            deferred,
+            ..options
+        };
         let start = StartOptions { node: Some(node), ..StartOptions::new(intent) };
         let new = Arc::new(Volume::start(&old.dir, &self.mode, &start)?);
         new.registry.set_peers(peers);

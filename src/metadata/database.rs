@@ -22,9 +22,9 @@ use super::error::{MetadataError, Result};
 use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
-use super::records::{InodeRecord, Stored, decode, encode};
+use super::records::{ContentRecord, InodeRecord, Stored, decode, encode};
 use super::restore_points::records::Points;
-use crate::types::{FileKind, Ino};
+use crate::types::{BackendId, FileKind, Ino};
 
 /// Inode numbers are reserved in batches, so that a create writes no counter.
 const INO_BATCH: u64 = 4096;
@@ -88,6 +88,8 @@ pub(crate) struct Database {
     capture_versions: CaptureVersions,
     /// Set by the layer that interprets policies.
     strictest: RwLock<Option<KeepStrictest>>,
+    /// The voting stores of the volume's cluster.
+    voters: RwLock<Vec<BackendId>>,
 }
 
 /// A transaction, with its pending changes to counters, quotas and dirty marks.
@@ -173,7 +175,23 @@ impl Database {
             points: RwLock::default(),
             capture_versions,
             strictest: RwLock::default(),
+            voters: RwLock::default(),
         }))
+    }
+
+    pub fn set_voters(&self, voters: Vec<BackendId>) {
+        *self.voters.write() = voters;
+    }
+
+    /// Returns whether a content would outlive this machine: a backend has it, and so has a majority
+    /// of the voters if there are any.
+    pub fn is_settled(&self, record: &ContentRecord) -> bool {
+        let voters = self.voters.read();
+        if voters.is_empty() {
+            return record.is_elsewhere();
+        }
+        record.good_copies().filter(|copy| voters.contains(&copy.backend)).count()
+            > voters.len() / 2
     }
 
     /// Takes the commit lock.

@@ -36,6 +36,7 @@ mod report;
 mod scrub;
 mod send;
 mod shared;
+pub(crate) mod voting;
 
 pub use self::adopt::{Adopted, BlockSource, block_of_folder};
 pub use self::alerts::alarms::{Alarm, AlarmKind, Fire, Notice, RateLimit};
@@ -57,9 +58,9 @@ pub(crate) use self::checkpoint::transfer::is_damage;
 pub use self::error::ReplicationError;
 pub use self::fetch::fetcher::Wanted;
 pub use self::fetch::replica_locations::Whereabouts;
-pub(crate) use self::follow::follower::{Follower, Poll, TreeReader};
+pub(crate) use self::follow::follower::{Follower, Poll, Scope, TreeReader};
 pub(crate) use self::follow::patched::{PatchedFile, PatchedFiles};
-pub(crate) use self::follow::peers::{Peers, WorkerCopies};
+pub(crate) use self::follow::peers::{Peers, Watermark, WorkerCopies};
 pub(crate) use self::follow::preserve::{preserve, standing};
 pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{

@@ -23,6 +23,7 @@ use super::settings::active_hooks::ActiveHooks;
 use super::startup::{StartOptions, Started, Startup, metadata_failure};
 use super::workers::recovery::RecoveryWorker;
 use super::{rebuild, settings};
+use crate::backends::vote::Term;
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{EventLog, History, PathFinder};
@@ -30,6 +31,7 @@ use crate::replication::{BackendCollector, Events, Evictor, Registry};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::space_reserve;
 use crate::types::error::{ErrorCode, Failure, Result, busy, failed, usage};
+use crate::types::{VolumeId, WriterId};
 
 /// How long opening a volume waits for its backends to be claimed and compared.
 pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
@@ -79,7 +81,7 @@ impl Volume {
         let reads_shutdown =
             if start.node.is_some() { Shutdown::default() } else { shutdown.clone() };
         let identity = identity.upgrade(dir)?;
-        let registry = new_registry(dir, &config, start, &clock)?;
+        let registry = new_registry(dir, identity.id, &config, start, &clock)?;
         let startup = Startup {
             dir,
             identity: &identity,
@@ -87,9 +89,9 @@ impl Volume {
             options: start,
             memory: &memory,
             bridge: &bridge,
+            registry: &registry,
         };
-        let Started { namespace, backends, session, slow, follower } =
-            startup.run(&config, &registry)?;
+        let Started { namespace, backends, session, slow, follower } = startup.run(&config)?;
         let role = Role::decide(start, follower);
         let mode = &role.restrict(mode.clone());
         let settings = Settings::load(dir).map_err(usage)?;
@@ -229,6 +231,7 @@ impl LockedDirectory {
 
 fn new_registry(
     dir: &Path,
+    volume: VolumeId,
     config: &Config,
     start: &StartOptions,
     clock: &Arc<dyn Clock>,
@@ -239,6 +242,12 @@ fn new_registry(
         (true, _) => {}
         (false, Some(_)) => registry.set_passive(),
         (false, None) => registry.forbid_writes(),
+    }
+    if let Some(node) = &start.node {
+        registry.voting.learn(node.in_sync.as_ref());
+        if let Some(epoch) = node.epoch {
+            registry.term().get_or_init(|| Term { volume, epoch, session: WriterId::random() });
+        }
     }
     Ok(registry)
 }

@@ -9,19 +9,24 @@ use std::time::Duration;
 use super::backend::aliases;
 use super::backend::connect::{PACK_INDEX_DIR, open_backend_with};
 use super::conflicts;
+use super::follow::election;
 use super::follow::settings::adopt_settings;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::{Backend, BackendError, BackendSpec, Condition, copy_indexes, wrap};
+use crate::backends::vote::InSyncSet;
+use crate::backends::{
+    Backend, BackendError, BackendSpec, Condition, ErrorKind, copy_indexes, wrap,
+};
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
+use crate::replication::voting::Election;
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
-    Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Session,
-    Survey, Takeover, Tombstone, TreeReader, Unsent, alias_error, standing,
+    Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Scope,
+    Session, Survey, Takeover, TreeReader, Unsent, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
@@ -76,6 +81,10 @@ pub(crate) struct NodeOptions {
     /// Lead even if some backends cannot be fenced.
     pub force: bool,
     pub handover: Option<Handover>,
+    /// The newest in-sync set that the node knows.
+    pub in_sync: Option<InSyncSet>,
+    /// The backends that are opened in the background, so that the session does not wait for them.
+    pub deferred: Vec<BackendId>,
 }
 
 /// Options for starting a session.
@@ -140,17 +149,18 @@ pub(crate) struct Startup<'s> {
     pub options: &'s StartOptions,
     pub memory: &'s MemoryPlan,
     pub bridge: &'s Bridge,
+    pub registry: &'s Arc<Registry>,
 }
 
 impl Startup<'_> {
     /// Runs the startup sequence. It may change `cairn.toml`, so reload the file afterwards.
-    pub fn run(&self, config: &Config, registry: &Arc<Registry>) -> Result<Started> {
+    pub fn run(&self, config: &Config) -> Result<Started> {
         let mut namespace = match self.options.handover() {
             Some(open) => Arc::clone(&open.namespace),
             None => self.open_namespace()?,
         };
         if Follower::is_following(&namespace).map_err(|e| metadata_failure(self.dir, &e))? {
-            return self.run_follower(config, registry, namespace);
+            return self.run_follower(config, namespace);
         }
         let checkpoints = self.dir.join("checkpoints");
         let history = LocalHistory::load(&namespace, &checkpoints, self.identity.writer).map_err(
@@ -161,7 +171,7 @@ impl Startup<'_> {
             },
         )?;
         let mut backends = self.attach_backends(&namespace)?;
-        let mut session = self.session(config, registry, &namespace)?;
+        let mut session = self.session(config, &namespace)?;
         let reachable = reachable(&backends);
         if self.options.intent == Intent::Inspect {
             // This session seals the staged files too.
@@ -171,8 +181,11 @@ impl Startup<'_> {
             return Ok(Started { namespace, backends, session, slow: false, follower: None });
         }
         let mut survey = Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
-        if self.options.intent.writes() {
-            self.take_ownership(&mut survey, &mut session, &namespace, &backends)?;
+        if self.options.intent.writes()
+            && let Some(election) =
+                self.take_ownership(&mut survey, &mut session, &namespace, &backends)?
+        {
+            survey = survey.only(&election.sources());
         }
         let slow = survey.backends.len() < reachable.len();
         let conflicts =
@@ -210,12 +223,7 @@ impl Startup<'_> {
     }
 
     /// Starts a session on a follower's tree. One that writes makes it a writer's tree.
-    fn run_follower(
-        &self,
-        config: &Config,
-        registry: &Arc<Registry>,
-        namespace: Arc<Namespace>,
-    ) -> Result<Started> {
+    fn run_follower(&self, config: &Config, namespace: Arc<Namespace>) -> Result<Started> {
         let writes = self.options.intent.writes();
         if writes && self.mode.mountpoint.is_none() {
             return Err(usage(format!(
@@ -233,7 +241,7 @@ impl Startup<'_> {
             let opened = Follower::open(Arc::clone(&namespace), self.identity.id, &checkpoints);
             Arc::new(opened.map_err(failed)?)
         };
-        let mut session = self.session(config, registry, &namespace)?;
+        let mut session = self.session(config, &namespace)?;
         let mut backends = self.attach_backends(&namespace)?;
         if writes {
             let reader = running.map(|(_, vfs)| vfs.base.following.as_ref() as &dyn TreeReader);
@@ -242,7 +250,7 @@ impl Startup<'_> {
                 backends = self.attach_backends(&namespace)?;
             }
         } else {
-            registry.set_following();
+            self.registry.set_following();
         }
         Ok(Started { namespace, backends, session, slow: false, follower: Some(follower) })
     }
@@ -258,22 +266,34 @@ impl Startup<'_> {
     ) -> Result<bool> {
         let (volume, bridge) = (self.identity.id, self.bridge);
         let mut survey = Survey::run(volume, &reachable(backends), bridge, SURVEY_DEADLINE);
-        self.take_ownership(&mut survey, session, namespace, backends)?;
-        let opened = survey.opened();
-        let poll = Poll { backends: &opened, bridge, reader, is_final: true, failed: &|_, _| {} };
+        let election = self.take_ownership(&mut survey, session, namespace, backends)?;
+        let (sources, scope) = match &election {
+            Some(election) => (survey.only(&election.sources()).opened(), Scope::InSync),
+            None => (survey.opened(), Scope::Newer),
+        };
+        let poll =
+            Poll { backends: &sources, scope, bridge, reader, is_final: true, failed: &|_, _| {} };
         let updated = follower.update(&poll);
         updated.map_err(|error| failed(format!("cannot load the newest changes: {error}")))?;
         let head = follower.progress().head.ok_or_else(|| failed("no backend has a checkpoint"))?;
-        let ids: Vec<_> = opened.into_iter().map(|(id, _)| id).collect();
+        let ids: Vec<_> = survey.opened().into_iter().map(|(id, _)| id).collect();
         let specs = adopt_settings(self.dir, &head.manifest, &ids)?.backends;
         let is_attached = |spec: &BackendSpec| backends.iter().any(|one| one.spec.id == spec.id);
         if specs.len() != backends.len() || !specs.iter().all(is_attached) {
             return Ok(false);
         }
         rebuild::note_backends(namespace, &specs, &survey, (&head.manifest, &BTreeMap::new()))?;
+        if let Some(election) = &election {
+            election::note_unsurveyed(namespace, &specs, election)?;
+        }
         // Blocks that this folder marked for deletion in an earlier term get a new grace period.
         rebuild::remove_all(&self.dir.join("collect")).map_err(failed)?;
-        let unsent = follower.promote(&survey, ids.len() == specs.len()).map_err(failed)?;
+        let absent = election
+            .filter(|_| self.registry.voting.covers(head.manifest.writer))
+            .map(|election| election.absent());
+        let unsent = follower
+            .promote(&survey, ids.len() == specs.len(), absent.as_deref())
+            .map_err(failed)?;
         let lost = unsent.earlier.count + unsent.missing.count;
         if lost > 0 {
             let files = counted(lost, "file", "files");
@@ -292,16 +312,11 @@ impl Startup<'_> {
         Ok(Arc::new(namespace.map_err(|e| metadata_failure(self.dir, &e))?))
     }
 
-    fn session(
-        &self,
-        config: &Config,
-        registry: &Arc<Registry>,
-        namespace: &Namespace,
-    ) -> Result<Session> {
+    fn session(&self, config: &Config, namespace: &Namespace) -> Result<Session> {
         let description = Description {
             host: Host::current(),
             folder: self.dir.display().to_string(),
-            settings: SavedSettings::reader(self.dir.to_owned(), Arc::downgrade(registry)),
+            settings: SavedSettings::reader(self.dir.to_owned(), Arc::downgrade(self.registry)),
         };
         let recheck = Duration::from_secs(config.replication.probe_interval_s.max(1));
         let take_over = self.options.intent == Intent::TakeOver;
@@ -342,8 +357,15 @@ impl Startup<'_> {
         let (known, deadline) =
             (records()?, Duration::from_secs(config.replication.call_deadline_s));
         let (indexes, keys) = (self.index_folder(), KeyStore::of_volume(self.dir));
+        let is_deferred = |spec: &BackendSpec| {
+            self.options.node.as_ref().is_some_and(|node| node.deferred.contains(&spec.id))
+        };
         let attach = |spec: &BackendSpec| {
             let record = known.get(&spec.id).cloned().unwrap_or_default();
+            if is_deferred(spec) {
+                let opened = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
+                return Ok((Attached { spec: spec.clone(), record, opened }, None));
+            }
             let writes = self.options.intent.writes() && !record.read_only;
             let as_opened = if writes { spec.clone() } else { spec.read_only() };
             let opened = open_backend_with(
@@ -386,6 +408,7 @@ impl Startup<'_> {
                 None => {}
             }
             if let Err(error) = &one.opened
+                && !is_deferred(&one.spec)
                 && !(one.spec.is_removable() && Condition::Unplugged.is_cause_of(error))
             {
                 tracing::warn!(backend = %one.spec.id, %error, "a backend is unreachable");
@@ -399,28 +422,30 @@ impl Startup<'_> {
         Ok(kept)
     }
 
+    /// Returns the election, if the volume has voters.
     fn take_ownership(
         &self,
         survey: &mut Survey,
         session: &mut Session,
         namespace: &Namespace,
         backends: &[Attached],
-    ) -> Result<()> {
+    ) -> Result<Option<Election>> {
         if let Some(node) = &self.options.node {
-            let specs = || backends.iter().filter(|one| !one.record.read_only).map(|one| &one.spec);
-            require_backends(survey, specs(), node.force)?;
-            let rejects_writes = |spec: &&BackendSpec| {
-                let found = survey.backends.iter().find(|one| one.id == spec.id);
-                !spec.is_read_only()
-                    && found.is_some_and(|one| one.backend.capabilities().read_only)
-            };
-            if let Some(spec) = specs().find(rejects_writes).filter(|_| !node.force) {
-                return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
-            }
-            let seized = survey.seize(&session.ownership, SURVEY_DEADLINE);
-            seized.map_err(busy)?;
+            let specs: Vec<_> = backends
+                .iter()
+                .filter(|one| !one.record.read_only)
+                .map(|one| one.spec.clone())
+                .collect();
+            let election = election::seize(
+                survey,
+                self.registry,
+                &session.ownership,
+                &specs,
+                node.force,
+                SURVEY_DEADLINE,
+            )?;
             session.floor = floor_after(survey);
-            return require_backends(survey, specs(), node.force);
+            return Ok(election);
         }
         let mut own: Vec<String> = session.previous.iter().cloned().collect();
         for one in &survey.backends {
@@ -437,10 +462,10 @@ impl Startup<'_> {
             });
         };
         match survey.take_ownership(&session.ownership, &own, &waiting, SURVEY_DEADLINE) {
-            Ok(Takeover::Unowned) => Ok(()),
+            Ok(Takeover::Unowned) => Ok(None),
             Ok(Takeover::Taken) => {
                 session.floor = floor_after(survey);
-                Ok(())
+                Ok(None)
             }
             Ok(Takeover::Refused(owner)) => {
                 let written = survey.heads().first().map(|head| head.manifest.created);
@@ -560,27 +585,6 @@ fn floor_after(survey: &Survey) -> u64 {
     let records = survey.backends.iter().flat_map(|one| &one.last_record);
     let checkpoints = survey.backends.iter().map(|one| one.heads.highest());
     checkpoints.chain(records.map(|record| record.sequence)).max().unwrap_or(0) + TAKEOVER_GAP
-}
-
-/// Fails unless all writable backends were surveyed, or with `force` at least one backend. The
-/// previous leader may have acknowledged writes on any of them.
-pub(crate) fn require_backends<'s>(
-    survey: &Survey,
-    specs: impl IntoIterator<Item = &'s BackendSpec>,
-    force: bool,
-) -> Result<()> {
-    let is_missing = |spec: &&BackendSpec| survey.backends.iter().all(|one| one.id != spec.id);
-    match specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing) {
-        Some(spec) if !force || survey.backends.is_empty() => {
-            Err(Error::new(ErrorCode::Degraded, format!("backend \"{}\" is unreachable", spec.id)))
-        }
-        _ if !survey.backends.is_empty()
-            && survey.backends.iter().all(|one| one.heads.tombstone.is_some()) =>
-        {
-            Err(failed(Tombstone::ONLY_REMOVED))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Converts a metadata error into a failure for the user.

@@ -334,6 +334,9 @@ impl Operation for RemoveBackend {
                  move to finish, or cancel it with --stop"
             )));
         }
+        if volume.registry.voting.needs(&id) && !force {
+            return Err(busy(format!("cannot remove `{id}`: the other voting stores that are in sync would be no majority")).with_hint("first bring back or remove the store that is not in sync; see `cairn cluster status`"));
+        }
         if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
             return Err(busy(format!(
                 "cannot remove `{id}`: it is the only backend and the local store is a cache, so \

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `volume` | [`VolumeRecord`] | never |
 //! | `epoch` | epoch of the last election | never |
+//! | `in-sync` | [`InSyncSet`] | never |
 //! | `nodes/ID` | role of a node that has joined and not left | never |
 //! | `members/ID` | [`Member`] | with the node's lease |
 //! | `leader` | [`Leader`] | with the node's lease |
@@ -21,6 +22,7 @@ use serde_json::json;
 use super::etcd::{Change, Entry, Etcd};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
+use crate::backends::vote::InSyncSet;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::replication::BackendList;
 use crate::types::error::{Result, failed};
@@ -97,6 +99,7 @@ pub(super) struct View {
     pub members: BTreeMap<String, Member>,
     pub leader: Option<Leader>,
     pub successor: Option<Successor>,
+    pub in_sync: Option<InSyncSet>,
     /// The revision and lease of each key.
     versions: BTreeMap<String, (i64, i64)>,
 }
@@ -115,6 +118,7 @@ impl View {
         match entry.key.split_once('/').unwrap_or((&entry.key, "")) {
             ("volume", _) => self.volume = parse(entry),
             ("epoch", _) => self.epoch = parse(entry).unwrap_or(0),
+            ("in-sync", _) => self.in_sync = parse(entry),
             ("leader", _) => self.leader = parse(entry),
             ("successor", _) => self.successor = parse(entry),
             ("nodes", id) => self.nodes.extend(parse(entry).map(|role| (id.to_owned(), role))),
@@ -170,6 +174,12 @@ impl Directory {
     pub async fn set_volume(&self, view: &View, volume: &VolumeRecord) -> Result<bool, EtcdError> {
         let put = Change::Put(self.key("volume"), json!(volume), 0);
         Ok(self.etcd.transact(&[self.unchanged(view, "volume")], &[put]).await?.is_some())
+    }
+
+    /// Stores the in-sync set. The leader's key ends with its lease, so only the leader can.
+    pub async fn set_in_sync(&self, view: &View, set: &InSyncSet) -> Result<bool, EtcdError> {
+        let put = Change::Put(self.key("in-sync"), json!(set), 0);
+        Ok(self.etcd.transact(&[self.unchanged(view, "leader")], &[put]).await?.is_some())
     }
 
     /// Reserves the creation of the cluster's volume. Returns the lease of the reservation, or `None`

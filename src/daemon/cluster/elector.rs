@@ -49,6 +49,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// disk meanwhile.
 const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
 
+/// How long a leader keeps its role while it reaches no majority of the voters.
+const MINORITY_PATIENCE: Duration = Duration::from_secs(8);
+
 /// The state of the elector between its steps. Its lock is held during every change of session.
 #[derive(Default)]
 struct Progress {
@@ -61,6 +64,8 @@ struct Progress {
     frozen: Option<Instant>,
     /// Since when this leader cannot write, or when it last found no successor.
     blocked: Option<Instant>,
+    /// Since when this leader reaches no majority of the voters.
+    in_minority: Option<Instant>,
     /// The conflicts that members have announced during this term.
     conflicts: BTreeSet<String>,
     /// The mount is ending, so the session stays as it is.
@@ -150,6 +155,7 @@ impl Elector {
         }
         let view = node.view();
         registered_backends(&view, &volume).map_or(Ok(()), |list| volume.learn_backends(list))?;
+        volume.registry.voting.learn(view.in_sync.as_ref());
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
         progress.vacant = is_vacant.then(|| match progress.vacant {
             Some((epoch, since)) if epoch == view.epoch => (epoch, since),
@@ -216,13 +222,14 @@ impl Elector {
             return Ok(node.bridge.block_on(node.refresh()).map(drop)?);
         };
         tracing::info!(epoch, "elected; taking over the backends");
-        let switched =
-            self.switch(volume, NodeOptions { epoch: Some(epoch), force, handover: None });
+        let switched = self
+            .switch(volume, NodeOptions { epoch: Some(epoch), force, ..NodeOptions::default() });
         progress.failed = switched.is_err().then(Instant::now);
         let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
+        progress.in_minority = None;
         progress.conflicts = view.members.values().filter_map(|one| one.conflict.clone()).collect();
         tracing::info!(epoch, "this node is the leader");
         let detail = format!("leader of cluster {} in epoch {epoch}", node.options.url.name);
@@ -281,6 +288,16 @@ impl Elector {
         progress.conflicts = announced;
         if view.volume.as_ref().is_none_or(|known| !known.describes(volume)) {
             node.bridge.block_on(node.directory.set_volume(&view, &VolumeRecord::of(volume)?))?;
+        }
+        let minority = volume.possible_election(None).and_then(|election| election.obstacle());
+        progress.in_minority = minority.as_ref().and(progress.in_minority.or(Some(Instant::now())));
+        if let Some(cause) = minority {
+            if progress.in_minority.take_if(|since| since.elapsed() >= MINORITY_PATIENCE).is_some()
+            {
+                volume.checkpointer.fence(cause);
+                return self.resign(None);
+            }
+            return Ok(());
         }
         // With a lease but without its backends, a leader blocks all writes.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
@@ -413,9 +430,11 @@ impl Elector {
         let is_electable = node.options.role != ClusterRole::Leecher;
         let obstacle = match state {
             _ if !is_electable => None,
-            NodeState::Leader => write_obstacle(&volume),
+            NodeState::Leader => {
+                write_obstacle(&volume).or_else(|| volume.registry.voting.obstacle())
+            }
             _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
-            _ => volume.failover_obstacle(),
+            _ => volume.failover_obstacle(None),
         };
         Ok(ClusterNode {
             can_lead: Some(is_electable && obstacle.is_none()),

@@ -149,6 +149,14 @@ impl Node {
         true
     }
 
+    /// Updates a follower. A deposed leader may still respond, so etcd is asked who leads.
+    pub(crate) fn catch_up(&self, volume: &Volume) -> Result<bool> {
+        if volume.registry.voting.has_voters() && !self.has_left() {
+            self.bridge.block_on(self.refresh())?;
+        }
+        volume.catch_up()
+    }
+
     /// Returns whether this node was the leader at some moment during the call.
     pub(crate) fn confirm_leading(&self, volume: &Volume) -> Result<bool> {
         self.bridge.block_on(self.refresh())?;

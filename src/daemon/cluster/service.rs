@@ -110,6 +110,7 @@ impl ClusterService {
             service.end();
             return Err(failure);
         }
+        volume.registry.voting.learn(node.view().in_sync.as_ref());
         volume.registry.set_peers(Workers::new(&node));
         node.keep_lease();
         state.node.get_or_init(|| node);

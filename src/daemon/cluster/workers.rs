@@ -1,6 +1,7 @@
 //! Copies a leader's journal records to the workers, and reads blocks from their local stores.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,12 +12,17 @@ use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::directory::Leader;
+use super::etcd_members::EtcdError;
 use super::node::Node;
-use crate::replication::{Peers, WorkerCopies};
+use super::peer::messages::PeerRequest;
+use crate::backends::vote::InSyncSet;
+use crate::replication::{Peers, Watermark, WorkerCopies};
 use crate::types::Cid;
 
 /// A worker that is slower than this delays one acknowledgement, and then none until it recovers.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+const WATERMARK_TIMEOUT: Duration = Duration::from_secs(3);
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of nodes that are asked for a block.
 const BLOCK_SOURCES: usize = 4;
@@ -90,6 +96,36 @@ impl Peers for Workers {
 
     fn successor_problem(&self) -> Option<String> {
         self.node.successor_problem.lock().clone()
+    }
+
+    fn in_sync_set(&self) -> Option<InSyncSet> {
+        self.node.view().in_sync.clone()
+    }
+
+    fn commit_in_sync_set(&self, set: &InSyncSet) -> io::Result<()> {
+        let node = &self.node;
+        let own = Some(Leader { node: node.id.clone(), epoch: set.epoch });
+        let commit = async {
+            let known = node.view();
+            let view = if known.leader == own { known } else { node.refresh().await? };
+            Ok::<_, EtcdError>(view.leader == own && node.directory.set_in_sync(&view, set).await?)
+        };
+        let is_committed = node.bridge.block_on(commit).map_err(io::Error::other)?;
+        is_committed
+            .then_some(())
+            .ok_or_else(|| io::Error::other("etcd no longer has this node as the leader"))
+    }
+
+    fn watermark(&self) -> io::Result<Option<Watermark>> {
+        if self.node.has_left() {
+            return Ok(None);
+        }
+        let leader =
+            self.node.leader().ok_or_else(|| io::Error::other("the cluster has no leader"))?;
+        self.node
+            .bridge
+            .block_on(leader.call(&PeerRequest::Watermark, WATERMARK_TIMEOUT))
+            .map_err(io::Error::other)
     }
 
     fn copies_of(&self, sequence: u64) -> WorkerCopies {

@@ -106,7 +106,7 @@ pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, at_s: i64) -> Result<
         set_queue(tx, root, row.as_ref(), None);
         index_pin(tx, root, (Some(&before), row.as_ref()), (Some(&after), None));
     }
-    Ok(before.is_elsewhere())
+    Ok(tx.db.is_settled(&before))
 }
 
 /// Returns the root that recovery can fall back on if the file's newest content is lost: the
@@ -114,7 +114,7 @@ pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, at_s: i64) -> Result<
 pub(crate) fn settled_content(tx: &Tx<'_>, inode: &InodeRecord) -> Result<Option<Cid>> {
     let Some(root) = inode.content else { return Ok(inode.former) };
     let record: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, &root))?;
-    let settled = record.is_some_and(|record| record.is_elsewhere());
+    let settled = record.is_some_and(|record| tx.db.is_settled(&record));
     Ok(if settled { Some(root) } else { inode.former })
 }
 

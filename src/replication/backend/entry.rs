@@ -11,7 +11,9 @@ use uuid::Uuid;
 use super::ejection::Ejection;
 use super::write_gate::{GateState, WriteGate};
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
-use crate::backends::{Backend, BackendError, BackendSpec, Condition, ErrorKind, kind_named};
+use crate::backends::{
+    Backend, BackendError, BackendSpec, Condition, ErrorKind, JournalStore, kind_named,
+};
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{Facts, Fleet};
 use crate::replication::send::throttle::Throttle;
@@ -130,6 +132,11 @@ impl Entry {
     }
 
     pub fn opened(&mut self, backend: Arc<dyn Backend>, fleet: &Arc<RwLock<Fleet>>) {
+        if let Some((voter, term)) =
+            backend.journal().and_then(JournalStore::voter).zip(self.gate.term.get())
+        {
+            voter.bind(*term);
+        }
         let closed = Arc::clone(&self.closed);
         self.confirms_slowly =
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());

@@ -15,6 +15,7 @@ use super::entry::{Entry, unreachable};
 use super::status::{BackendState, BackendStatus};
 use super::upkeep::UpkeepFailures;
 use super::write_gate::GateState;
+use crate::backends::vote::Term;
 use crate::backends::{
     Backend, BackendError, BackendSpec, Condition, ErrorKind, Micros, Notice, PlaceSettings, Usage,
     open_in,
@@ -28,6 +29,7 @@ use crate::replication::machine::{
 };
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
+use crate::replication::voting::Voting;
 use crate::runtime::{Activity, Cancel, Clock, TransferWindow};
 use crate::types::BackendId;
 
@@ -82,6 +84,7 @@ pub struct Registry {
     is_following: AtomicBool,
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
+    pub(crate) voting: Voting,
     pub(in crate::replication) upkeep: UpkeepFailures,
 }
 
@@ -124,6 +127,7 @@ impl Registry {
             is_following: AtomicBool::new(false),
             is_passive: AtomicBool::new(false),
             peers: OnceLock::new(),
+            voting: Voting::default(),
         }
     }
 
@@ -146,6 +150,11 @@ impl Registry {
 
     pub(crate) fn is_following(&self) -> bool {
         self.is_following.load(Ordering::Acquire)
+    }
+
+    /// Returns the term of a cluster's leader. Set it before adding backends.
+    pub(crate) fn term(&self) -> &OnceLock<Term> {
+        &self.gate.term
     }
 
     pub(crate) fn set_peers(&self, peers: Arc<dyn Peers>) {

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 
+use crate::backends::vote::Term;
 use crate::backends::wrap::{Around, Attempt, Operation};
 use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::Cancel;
@@ -18,6 +19,8 @@ pub(crate) struct GateState {
     pub read_only: OnceLock<()>,
     /// Why the session was fenced.
     pub fenced: OnceLock<String>,
+    /// A storage node refuses the writes of this term once it has seen a later one.
+    pub term: OnceLock<Term>,
 }
 
 impl GateState {

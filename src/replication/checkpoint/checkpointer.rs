@@ -362,6 +362,10 @@ impl Checkpointer {
         &self.options.dir
     }
 
+    pub(crate) fn policy(&self) -> Policy {
+        self.state.lock().policy.clone()
+    }
+
     pub(crate) fn history(&self) -> LocalHistory {
         self.state.lock().history.clone()
     }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::mirror;
 use super::patched::{PatchedFiles, patched_files};
+use super::peers::Watermark;
 use super::poll::BackendCursor;
 use super::spool::RecordSpool;
 use crate::backends::{Backend, BackendError, ErrorKind};
@@ -47,9 +48,27 @@ pub(crate) trait TreeReader {
     fn publish(&self, commit: &mut dyn FnMut() -> Result<PatchedFiles>) -> Result<()>;
 }
 
+/// How much of what the polled backends hold is applied.
+#[derive(Clone, Copy)]
+pub(crate) enum Scope<'s> {
+    /// Whatever is newer than the tree.
+    Newer,
+    /// What the leader's in-sync set has.
+    UpTo(&'s Watermark),
+    /// All of it, even in place of a newer tree. The backends are fenced members of that set.
+    InSync,
+}
+
+impl Scope<'_> {
+    fn watermark(&self) -> Option<&Watermark> {
+        if let Self::UpTo(mark) = self { Some(mark) } else { None }
+    }
+}
+
 /// The backends to poll.
 pub(crate) struct Poll<'p> {
     pub backends: &'p [(BackendId, Arc<dyn Backend>)],
+    pub scope: Scope<'p>,
     pub bridge: &'p Bridge,
     pub reader: Option<&'p dyn TreeReader>,
     /// The previous writer is fenced. Everything that it left is applied, and every backend must
@@ -202,6 +221,11 @@ impl Follower {
         }
     }
 
+    /// Notes why the tree cannot be updated.
+    pub fn note_problem(&self, problem: String) {
+        self.progress.lock().problem = Some(problem);
+    }
+
     /// Durably stores a record that the leader has sent.
     pub fn receive(&self, encoded: &Bytes) -> Result<()> {
         let refuse = |text: &str| std::io::Error::other(text.to_owned());
@@ -221,7 +245,11 @@ impl Follower {
         let mut tail = self.tail.lock();
         let progress = self.progress();
         // Another caller's update began after this call.
-        if !poll.is_final && progress.problem.is_none() && progress.current_at > Some(called) {
+        if !poll.is_final
+            && matches!(poll.scope, Scope::Newer)
+            && progress.problem.is_none()
+            && progress.current_at > Some(called)
+        {
             return Ok(true);
         }
         let started = Instant::now();
@@ -249,8 +277,8 @@ impl Follower {
             }
         }
         let now = self.progress();
-        let heads = tail.cursors.values().filter_map(|cursor| cursor.lock().head.clone());
-        let newer = choose_head(now.head.as_ref(), heads.collect());
+        let newer = tail.next_head(now.head.as_ref(), poll);
+        let watermark = poll.scope.watermark();
         let Some(head) = newer.as_ref().or(now.head.as_ref()) else {
             return Ok(Some("no backend has a checkpoint of the volume"));
         };
@@ -259,13 +287,19 @@ impl Follower {
         if !is_same_writer {
             tail.owners = Owners::default();
         }
-        if tail.is_writer_replaced() && !poll.is_final {
+        let is_replaced = match watermark {
+            Some(mark) => mark.checkpoint == 0 || mark.stream != head.manifest.writer.stream(),
+            None => tail.is_writer_replaced(),
+        };
+        if is_replaced && !poll.is_final {
             return Ok(Some(
                 "the writer was replaced, and its successor has published nothing yet",
             ));
         }
         let from = if newer.is_some() { position_of(&head.manifest) } else { now.record };
-        let (journaled, record) = self.records_after(&head.manifest, from)?;
+        let shown = if is_same_writer { now.record } else { 0 };
+        let last = watermark.map_or(u64::MAX, |mark| mark.record.max(shown));
+        let (journaled, record) = self.records_after(&head.manifest, from, last)?;
         let loses_records = is_same_writer && record < now.record;
         if loses_records && !poll.is_final {
             return Ok(Some("journal records are missing"));
@@ -289,7 +323,12 @@ impl Follower {
             self.apply(tail, poll.reader, &update, (newer.as_ref(), record))?;
         }
         let stream = head.manifest.writer.stream();
-        Ok(if self.spool.lock().after(stream, record).next().is_some() {
+        let checkpoint = head.manifest.sequence;
+        let is_short = match watermark {
+            Some(mark) => checkpoint < mark.checkpoint || record.max(checkpoint) < mark.record,
+            None => self.spool.lock().after(stream, record).next().is_some(),
+        };
+        Ok(if is_short {
             Some("the next journal record needs an earlier record or a checkpoint")
         } else {
             is_waiting(&tail.files).then_some("some files' latest changes are on no backend yet")
@@ -303,8 +342,9 @@ impl Follower {
         }
         let source = |backend| Source { backend, bridge: poll.bridge };
         let (cursors, bridge) = (&tail.cursors, poll.bridge);
+        let last = poll.scope.watermark().map_or(u64::MAX, |mark| mark.checkpoint);
         let read = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
-            cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool)
+            cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool, last)
         };
         let mut sources = Vec::new();
         let mut failure = None;
@@ -333,10 +373,18 @@ impl Follower {
     }
 
     /// Returns the rows of the records that follow `position` without a gap, and the last such record.
-    fn records_after(&self, manifest: &Manifest, mut position: u64) -> Result<(Vec<Bytes>, u64)> {
+    fn records_after(
+        &self,
+        manifest: &Manifest,
+        mut position: u64,
+        last: u64,
+    ) -> Result<(Vec<Bytes>, u64)> {
         let mut rows = Vec::new();
         for record in self.spool.lock().after(manifest.writer.stream(), position) {
-            if record.header.previous != position || record.header.anchor > manifest.sequence {
+            if record.header.previous != position
+                || record.header.sequence > last
+                || record.header.anchor > manifest.sequence
+            {
                 break;
             }
             // A copy, which does not keep the record's file data in memory.
@@ -419,6 +467,24 @@ impl Follower {
 }
 
 impl Tail {
+    /// Returns the head that should replace `current`.
+    fn next_head(&self, current: Option<&Head>, poll: &Poll<'_>) -> Option<Head> {
+        let head_of = |cursor: &Mutex<BackendCursor>| cursor.lock().head.clone();
+        let polled = poll.backends.iter().filter_map(|(id, _)| head_of(self.cursors.get(id)?));
+        let best = match poll.scope {
+            Scope::Newer => {
+                choose_head(current, self.cursors.values().filter_map(head_of).collect())
+            }
+            Scope::UpTo(mark) => polled
+                .filter(|head| head.manifest.sequence <= mark.checkpoint)
+                .chain(current.cloned())
+                .filter(|head| head.manifest.writer.stream() == mark.stream)
+                .max_by_key(|head| head.manifest.sequence),
+            Scope::InSync => ranked(polled.collect()).into_iter().next(),
+        };
+        best.filter(|best| current.is_none_or(|current| current.cid != best.cid))
+    }
+
     /// Returns whether a new session has claimed a backend since the followed writer's news was first
     /// read. What that writer adds afterwards was never acknowledged, and its successor may lack it.
     fn is_writer_replaced(&mut self) -> bool {

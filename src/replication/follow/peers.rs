@@ -2,9 +2,11 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::types::Cid;
+use crate::backends::vote::InSyncSet;
+use crate::types::{BackendId, Cid, WriterId};
 
 /// The workers that a journal record was sent to.
 #[derive(Debug, Clone, Copy, Default)]
@@ -12,6 +14,15 @@ pub(crate) struct WorkerCopies {
     /// Those that have it or are still expected to store it.
     pub reachable: usize,
     pub stored: usize,
+}
+
+/// The part of a leader's history that its whole in-sync set has, and that no failover takes back.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Watermark {
+    pub stream: WriterId,
+    pub checkpoint: u64,
+    pub record: u64,
+    pub stores: Vec<BackendId>,
 }
 
 #[async_trait]
@@ -27,6 +38,15 @@ pub(crate) trait Peers: Send + Sync {
 
     /// On the leader, describes why no other node could replace it.
     fn successor_problem(&self) -> Option<String>;
+
+    /// Returns the in-sync set that was last read from etcd.
+    fn in_sync_set(&self) -> Option<InSyncSet>;
+
+    /// Writes the set to etcd, if this node still leads there in the set's epoch. Blocks.
+    fn commit_in_sync_set(&self, set: &InSyncSet) -> std::io::Result<()>;
+
+    /// Asks the leader how much a follower may show. `None` sets no limit. Blocks.
+    fn watermark(&self) -> std::io::Result<Option<Watermark>>;
 
     fn copies_of(&self, sequence: u64) -> WorkerCopies;
 

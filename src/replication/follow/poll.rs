@@ -42,12 +42,14 @@ pub(super) struct BackendCursor {
 }
 
 impl BackendCursor {
-    /// Downloads the new records into `spool`, and reads the newest manifest if it has changed.
+    /// Downloads the new records into `spool`, and reads the newest manifest up to
+    /// `last_checkpoint` if it has changed.
     pub fn poll(
         &mut self,
         source: &Source<'_>,
         volume: VolumeId,
         spool: &Mutex<RecordSpool>,
+        last_checkpoint: u64,
     ) -> Result<(), ReplicationError> {
         let (backend, prefix) = (source.backend, manifest_prefix(&volume));
         let journal = async {
@@ -63,7 +65,10 @@ impl BackendCursor {
             listed.map_err(|late| BackendError::new(ErrorKind::Timeout, late.to_string()))??;
         self.read_segments(source, parse_listing(segments, volume), spool)?;
         self.tombstone = Tombstone::read(source, &volume, &names)?;
-        let named = manifest_names(&volume, &names).last().map(|(_, id)| *id);
+        let named = manifest_names(&volume, &names)
+            .into_iter()
+            .rfind(|(sequence, _)| *sequence <= last_checkpoint)
+            .map(|(_, id)| id);
         if named != self.named {
             self.owner_is_stale = true;
             self.head = match named.map(|id| Head::read(source, &id)) {

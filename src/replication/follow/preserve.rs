@@ -20,11 +20,11 @@ use crate::types::{Block, Cid};
 const BATCH_BYTES: usize = 4 << 20;
 const PRESENCE_BATCH: usize = 1000;
 
-/// Returns the pins for which no backend has a recorded replica.
-fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
+/// Returns the pins whose recorded replicas a successor may not have reached.
+fn unsettled_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
     let mut pins = Vec::new();
     namespace.each_content(&mut |root, record| {
-        if record.refs > 0 && !record.is_elsewhere() && !is_self_contained(root) {
+        if record.refs > 0 && !namespace.db.is_settled(record) && !is_self_contained(root) {
             pins.push((*root, record.clone()));
         }
         ControlFlow::Continue(())
@@ -40,8 +40,12 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
             namespace.tree.linked_inode(ino)?.filter(|one| chain.ends_at(one.size, one.mtime));
         journaled.extend(inode.and_then(|inode| inode.content));
     }
-    let mut roots: Vec<Cid> = local_only_pins(namespace)?.into_iter().map(|pin| pin.0).collect();
-    roots.retain(|root| !journaled.contains(root));
+    let mut pins = unsettled_pins(namespace)?;
+    pins.retain(|(root, _)| !journaled.contains(root));
+    // A successor rolls back what only a minority of the voters had.
+    let (on_minority, unsent): (Vec<_>, Vec<_>) =
+        pins.into_iter().partition(|(_, record)| record.is_elsewhere());
+    let mut roots: Vec<Cid> = unsent.into_iter().map(|(root, _)| root).collect();
     for one in &survey.backends {
         let mut present = Vec::new();
         for page in roots.chunks(PRESENCE_BATCH) {
@@ -50,6 +54,7 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
         let mut present = present.into_iter();
         roots.retain(|_| !matches!(present.next(), Some(Presence::Present(_))));
     }
+    roots.extend(on_minority.into_iter().map(|(root, _)| root));
     Ok(roots)
 }
 
@@ -85,7 +90,7 @@ pub(crate) fn preserve(
     let newest = checkpointer.newest().filter(|_| writable().next().is_some());
     let (manifest, _) = newest.ok_or_else(|| unavailable("no backend is writable".to_owned()))?;
     let head = Head::decode(manifest.encode()?.into())?;
-    for (root, record) in local_only_pins(&replicator.shared.namespace)? {
+    for (root, record) in unsettled_pins(&replicator.shared.namespace)? {
         // A pin that was already missing here has nothing to save.
         if !replicator.is_here(&root)? {
             continue;

@@ -3,32 +3,43 @@
 
 use std::fs;
 use std::io::Write;
+use std::ops::ControlFlow;
 
 use super::follower::Follower;
 use super::mirror;
-use crate::metadata::Note;
 use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{Namespace, Note};
 use crate::replication::checkpoint::checkpointer::INHERITED;
 use crate::replication::checkpoint::event_files::recover_events;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{LocalHistory, Version};
 use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
 use crate::replication::recovery::availability::find_unrecorded_copies;
-use crate::replication::recovery::rollback::{Unsent, rewind_to_chains, roll_back};
+use crate::replication::recovery::rollback::{Unsent, remove_unsent, rewind_to_chains, roll_back};
 use crate::replication::recovery::survey::Survey;
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
+use crate::types::BackendId;
 
 /// The gap in the inode numbers is a multiple of this that depends on the epoch. Two successors of one
 /// writer therefore use different numbers.
 const INO_GAP: u64 = 1 << 20;
 const INO_GAP_STEPS: u64 = 64;
+const PAGE: usize = 1000;
 
 impl Follower {
     /// Ends following, after a final update. Returns the files that were rolled back because their
     /// latest content reached no backend. `is_complete` says that every backend was surveyed.
     ///
+    /// If the previous writer waited for an in-sync set, `absent_voters` names the minority that was
+    /// not surveyed. What only they have was never acknowledged, and is rolled back too.
+    ///
     /// A crash before the last step leaves a follower's tree that the next update replaces.
-    pub fn promote(&self, survey: &Survey, is_complete: bool) -> Result<Unsent> {
+    pub fn promote(
+        &self,
+        survey: &Survey,
+        is_complete: bool,
+        absent_voters: Option<&[BackendId]>,
+    ) -> Result<Unsent> {
         let (namespace, mut tail) = (&self.namespace, self.tail.lock());
         let progress = self.progress();
         let head = progress.head.ok_or_else(|| ReplicationError::NoCheckpoint {
@@ -55,13 +66,20 @@ impl Follower {
                 tip = Version { writer: stream, sequence: progress.record };
             }
         }
-        let unsent = find_unrecorded_copies(namespace, survey, SystemClock.now())?.unsent;
+        absent_voters.map_or(Ok(()), |absent| forget_minority_copies(namespace, absent))?;
+        let checked = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
+        if absent_voters.is_some() && !checked.is_conclusive {
+            return Err(ReplicationError::WentDown);
+        }
         let patches = self.save_patches(&history)?;
         let incomplete = rewind_to_chains(namespace, &patches, survey)?;
-        if is_complete {
+        if is_complete || absent_voters.is_some() {
             patches.release_lost_chains(namespace)?;
         }
-        let unsent = roll_back(namespace, &unsent, &incomplete)?;
+        let unsent = roll_back(namespace, &checked.unsent, &incomplete)?;
+        if absent_voters.is_some() && unsent.missing.count > 0 {
+            remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
+        }
         self.adopt_events(manifest, survey)?;
 
         namespace.journal.note_covered(&tip)?;
@@ -102,4 +120,25 @@ impl Follower {
         let dirs = (self.checkpoints.as_path(), dir.as_path());
         recover_events(&first.backend, manifest, dirs, namespace, &survey.bridge)
     }
+}
+
+/// Deletes the replica records of the pins that no backend but the `absent` ones is known to have.
+fn forget_minority_copies(namespace: &Namespace, absent: &[BackendId]) -> Result<()> {
+    if absent.is_empty() {
+        return Ok(());
+    }
+    let mut roots = Vec::new();
+    namespace.each_content(&mut |root, record| {
+        if record.refs > 0
+            && record.is_elsewhere()
+            && record.copies.iter().all(|copy| absent.contains(&copy.backend))
+        {
+            roots.push(*root);
+        }
+        ControlFlow::Continue(())
+    })?;
+    for page in roots.chunks(PAGE) {
+        namespace.update_contents(page, &mut |_, record, _| record.copies.clear())?;
+    }
+    Ok(())
 }

@@ -112,6 +112,15 @@ impl Conflicts {
         self.add_named("", head, sources)
     }
 
+    /// Like [`Self::add`], for a head whose further changes were never acknowledged.
+    pub fn add_leftover(
+        &self,
+        head: &Head,
+        sources: &[Source<'_>],
+    ) -> Result<bool, ReplicationError> {
+        self.add_named(&format!("-{LEFTOVER}"), head, sources)
+    }
+
     /// Like [`Self::add`], for a head that has a [`Conflict::name`].
     pub fn add_named(
         &self,

@@ -153,6 +153,11 @@ impl Streams {
         self.interrupted.swap(false, Ordering::AcqRel)
     }
 
+    /// Has every journaled file committed, as after the end of a run.
+    pub fn request_sealing(&self) {
+        self.interrupted.store(true, Ordering::Release);
+    }
+
     fn end_if(&self, stream: &mut Stream, ends: impl FnOnce(&mut Active) -> bool) -> bool {
         let ended = stream.active.take_if(ends).is_some();
         if ended {

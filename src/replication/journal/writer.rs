@@ -19,12 +19,14 @@ use crate::backends::kind_named;
 use crate::metadata::{Chain, InodeRecord};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};
+use crate::replication::follow::peers::{Peers, Watermark};
 use crate::replication::machine::{
     Candidate, Decision, LevelProgress, Requirement, domains_of, is_aged,
 };
-use crate::replication::policy::{Domain, Policy};
+use crate::replication::policy::{Domain, Level, Policy};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
+use crate::replication::voting::{VoterWait, has_good_copy};
 use crate::runtime::{Cancel, Worker, failpoint};
 use crate::types::{BackendId, Cid, Ino};
 
@@ -178,6 +180,11 @@ impl Journal {
         all
     }
 
+    /// Returns the nodes that get copies of the records. Voters make those unnecessary.
+    fn workers(&self) -> Option<&Arc<dyn Peers>> {
+        self.shared.registry.peers().filter(|_| !self.shared.registry.voting.has_voters())
+    }
+
     fn suffice(&self, targets: &[Target], quorum: &Quorum) -> bool {
         self.requirements(targets, &[], quorum).into_iter().all(Requirement::is_met)
     }
@@ -190,7 +197,7 @@ impl Journal {
         ticket: Ticket,
         quorum: &Quorum,
     ) -> Option<Requirement> {
-        let peers = self.shared.registry.peers().filter(|_| quorum.with_metadata)?;
+        let peers = self.workers().filter(|_| quorum.with_metadata)?;
         let workers = peers.copies_of(ticket.record);
         let backends = stored.iter().map(|target| &target.id);
         let devices = domains_of(&self.shared.registry.places(), backends, Domain::Device).len();
@@ -205,7 +212,10 @@ impl Journal {
         let records: u64 =
             self.targets().iter().filter_map(|one| streams.run_at(one)).map(|run| run.stored).sum();
         let locations = self.shared.registry.places();
-        records + locations.all.iter().map(|one| self.checkpointer.held_by(&one.id)).sum::<u64>()
+        let members = self.shared.registry.voting.in_sync().len() as u64;
+        members
+            + records
+            + locations.all.iter().map(|one| self.checkpointer.held_by(&one.id)).sum::<u64>()
     }
 
     /// Waits until [`Journal::published`] differs from `seen`.
@@ -216,12 +226,39 @@ impl Journal {
             tokio::select! {
                 _ = records.changed() => {}
                 _ = checkpoints.changed() => {}
+                () = self.shared.registry.voting.changed() => {}
             }
         }
     }
 
+    /// Returns the last record that a recovery from a backend would apply.
+    fn usable_record(&self, target: &Target) -> Option<u64> {
+        let run = self.checkpointer.streams().run_at(target)?;
+        let held = self.checkpointer.held_by(&target.id);
+        (held > run.after && held >= run.anchor).then_some(run.stored)
+    }
+
+    /// Returns what the whole in-sync set has, or `None` if there are no voters.
+    pub fn watermark(&self) -> Option<Watermark> {
+        let stores: Vec<_> = self.shared.registry.voting.in_sync().into_values().collect();
+        let targets = self.targets();
+        let record_at = |id: &BackendId| {
+            targets.iter().find(|one| one.id == *id).and_then(|one| self.usable_record(one))
+        };
+        let record = stores.iter().map(record_at).min()?.unwrap_or(0);
+        Some(Watermark {
+            stream: self.checkpointer.segment_id(0).stream,
+            record: record.max(self.acknowledged.load(Ordering::Acquire)),
+            checkpoint: stores.iter().map(|id| self.checkpointer.held_by(id)).min()?,
+            stores,
+        })
+    }
+
     /// Returns whether the level needs a backend, and those with a journal can reach the quorum.
     pub fn serves(&self, quorum: &Quorum) -> bool {
+        if self.shared.registry.voting.is_enforced() {
+            return quorum.policy.level != Level::LocalDurability;
+        }
         let places = self.shared.registry.places();
         quorum.level_copies(&places) > usize::from(places.local_replica().is_some())
             && self.suffice(&self.targets(), quorum)
@@ -248,13 +285,21 @@ impl Journal {
             && self.suffice(&self.ready_targets(), quorum)
     }
 
-    /// Returns the replication progress of a content, without the replicas that need an audit.
+    /// Returns the replication progress of a content, without the replicas that need an audit. None
+    /// counts until the in-sync set has it.
     pub fn progress(&self, root: &Cid, policy: &Policy) -> Result<Option<LevelProgress>> {
         let shared = &self.shared;
         let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
         Ok(shared.namespace.content(root)?.map(|mut record| {
             record.copies.retain(|copy| !is_aged(copy, age, now));
-            LevelProgress::of_write(&record, policy, &shared.registry.places())
+            let places = shared.registry.places();
+            let progress = LevelProgress::of_write(&record, policy, &places);
+            let awaited = shared.registry.voting.awaited();
+            if awaited.iter().all(|id| has_good_copy(&record, id, &places)) {
+                progress
+            } else {
+                LevelProgress { have: 0, want: progress.want.max(1), ..progress }
+            }
         }))
     }
 
@@ -351,7 +396,7 @@ impl Journal {
             streams.push(target, (&header, &record), || self.start_appender(&target.id))?;
         }
         streams.notify();
-        if let Some(peers) = self.shared.registry.peers().filter(|_| !targets.is_empty()) {
+        if let Some(peers) = self.workers().filter(|_| !targets.is_empty()) {
             peers.send_record(header.sequence, &record);
         }
         Ok(built)
@@ -377,7 +422,10 @@ impl Journal {
         let (streams, start) = (self.checkpointer.streams(), Instant::now());
         let (mut records, mut checkpoints) = (streams.subscribe(), self.checkpointer.subscribe());
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());
+        let voting = &self.shared.registry.voting;
+        let mut voters = VoterWait::new(&self.shared.registry, &quorum.policy);
         let receipt = loop {
+            let set_changed = voting.changed();
             self.shared.registry.refuse_if_fenced()?;
             let (mut stored, mut expected) = (Vec::new(), Vec::new());
             for target in self.targets() {
@@ -386,6 +434,8 @@ impl Journal {
                     stored.push(target);
                 } else if run.is_some_and(|run| ticket.is_within(&run)) {
                     expected.push(target);
+                } else if voting.awaited().contains(&target.id) {
+                    return Ok(Receipt::Refused);
                 }
             }
             let mut requirements = self.requirements(&stored, &expected, quorum);
@@ -402,7 +452,9 @@ impl Journal {
             }
             let is_late = start.elapsed() >= self.shared.options.level_deadline;
             let waiter = self.shared.registry.waiter(&quorum.policy, !stored.is_empty(), is_late);
-            match waiter.decide(&requirements) {
+            let is_in_sync = voters.is_met(|id| stored.iter().any(|one| one.id == *id), is_late)?;
+            let decision = if is_in_sync { waiter.decide(&requirements) } else { Decision::Wait };
+            match decision {
                 Decision::Wait => {}
                 Decision::Succeed => break Receipt::Stored,
                 Decision::Degrade => break Receipt::Late,
@@ -415,6 +467,7 @@ impl Journal {
                 _ = records.changed() => {}
                 _ = checkpoints.changed() => {}
                 Some(Ok(())) = OptionFuture::from(workers.as_mut().map(Receiver::changed)) => {}
+                () = set_changed => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         };
@@ -451,12 +504,8 @@ impl Journal {
     /// Returns the age of the oldest change to the tree that no backend has.
     pub fn lag(&self) -> Duration {
         let held = |id: &BackendId| self.checkpointer.held_by(id);
-        let in_run = |target: &Target| {
-            let (run, held) = (self.checkpointer.streams().run_at(target)?, held(&target.id));
-            (held > run.after && held >= run.anchor).then_some(run.stored)
-        };
         let checkpoints = self.shared.registry.places().all.iter().map(|one| held(&one.id)).max();
-        let records = self.targets().iter().filter_map(in_run).max();
+        let records = self.targets().iter().filter_map(|one| self.usable_record(one)).max();
         self.shared.namespace.journal.change_lag(checkpoints.max(records).unwrap_or(0))
     }
 

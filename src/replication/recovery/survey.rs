@@ -244,6 +244,13 @@ impl Survey {
         segments::fence_others(&source, (self.volume, None), &verify).map(drop)
     }
 
+    /// Returns the survey of some of the backends.
+    pub fn only(&self, ids: &[BackendId]) -> Self {
+        let mut part = self.clone();
+        part.backends.retain(|one| ids.contains(&one.id));
+        part
+    }
+
     /// Returns the surveyed backends.
     pub fn opened(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
         self.backends.iter().map(|one| (one.id.clone(), Arc::clone(&one.backend))).collect()

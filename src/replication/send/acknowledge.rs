@@ -11,6 +11,7 @@ use crate::replication::machine::{
 };
 use crate::replication::policy::{Policy, WriteResult};
 use crate::replication::shared::Shared;
+use crate::replication::voting::{VoterWait, has_good_copy};
 use crate::types::{BackendId, Cid};
 
 /// Polling interval, needed because a backend going down does not wake waiters.
@@ -47,7 +48,10 @@ pub(crate) async fn wait(
     patience: Patience,
     measure: fn(&ContentRecord, &Policy, &Places) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
-    let deadline = LevelDeadline::new(patience, shared.options.level_deadline);
+    let mut voters = VoterWait::new(&shared.registry, &policy);
+    voters.refuse_exclusion()?;
+    let deadline =
+        LevelDeadline::new(patience.under(&shared.registry.voting), shared.options.level_deadline);
     let mut lateness = Lateness { deadline, earlier_tries: None };
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
@@ -72,8 +76,9 @@ pub(crate) async fn wait(
             let progress = measure(&record, &policy, &places);
             let level = Requirement::from(&progress);
             let is_on_backend = level.have > usize::from(!places.is_local_cache());
-            let is_late = is_late && !level.is_met();
-            let decision = shared.registry.waiter(&policy, is_on_backend, is_late).decide(&[level]);
+            let is_in_sync = voters.is_met(|id| has_good_copy(&record, id, &places), is_late)?;
+            let waiter = shared.registry.waiter(&policy, is_on_backend, is_late && !level.is_met());
+            let decision = if is_in_sync { waiter.decide(&[level]) } else { Decision::Wait };
             if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
                 shared.registry.refuse_if_fenced()?;
             }

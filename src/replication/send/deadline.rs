@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::replication::voting::Voting;
+
 /// From when a deadline counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
@@ -9,6 +11,13 @@ pub(crate) enum Patience {
     FromStart,
     /// From when an upload was last under way. An upload has its own timeout on silence.
     WhileUploading,
+}
+
+impl Patience {
+    /// A write that the in-sync set must have cannot be left to the queue, so it waits for its uploads.
+    pub(in crate::replication) fn under(self, voting: &Voting) -> Self {
+        if voting.is_enforced() { Self::WhileUploading } else { self }
+    }
 }
 
 pub(crate) struct LevelDeadline {

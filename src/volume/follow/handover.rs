@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::election::{require_backends, require_quorum};
 use crate::backends::{Backend, BackendSpec, wrap};
+use crate::replication::voting::Ballot;
 use crate::replication::{Follower, Relation, Survey, preserve, standing};
 use crate::runtime::Worker;
-use crate::types::counted;
 use crate::types::error::{Error, ErrorCode, Result, failed};
+use crate::types::{BackendId, counted};
 use crate::volume::backend::connect::open_backend;
 use crate::volume::backend::spending;
 use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, add_backlog};
-use crate::volume::startup::{Handover, SURVEY_DEADLINE, require_backends};
+use crate::volume::startup::{Handover, SURVEY_DEADLINE};
 use crate::volume::workers::metrics_history;
 
 /// How long each step of a planned handover waits for uploads.
@@ -45,15 +47,31 @@ impl Volume {
         }
     }
 
+    /// Returns the backends that a change of leader does not wait for. If the volume has voters, those
+    /// are the silent storage nodes and, unless it is forced, the backends of other kinds.
+    pub(crate) fn dispensable_backends(&self, force: bool) -> Vec<BackendId> {
+        let voting = &self.registry.voting;
+        let is_dispensable = |spec: &BackendSpec| {
+            if spec.is_storage_node() {
+                self.registry.get(&spec.id).is_none() || voting.liveness.is_silent(&spec.id)
+            } else {
+                !force
+            }
+        };
+        let specs = self.registry.specs().into_iter().filter(|_| voting.has_voters());
+        specs.filter(is_dispensable).map(|spec| spec.id).collect()
+    }
+
     /// Surveys the backends, and adds those that the tombstones of removed ones name.
-    fn survey(&self) -> Result<Survey> {
+    fn survey(&self, force: bool) -> Result<Survey> {
         let specs = self.registry.specs();
-        let mut survey = Survey::run(
-            self.identity.id,
-            &self.registry.reachable(),
-            &self.bridge,
-            SURVEY_DEADLINE,
-        );
+        let dispensable = self.dispensable_backends(force);
+        let mut backends = self.registry.reachable();
+        backends.retain(|(id, _)| !dispensable.contains(id));
+        if self.registry.voting.has_voters() {
+            self.registry.voting.liveness.impatient(&mut backends);
+        }
+        let mut survey = Survey::run(self.identity.id, &backends, &self.bridge, SURVEY_DEADLINE);
         for one in survey.backends.iter().filter(|_| self.registry.is_passive()) {
             one.heads.tombstone.iter().try_for_each(|found| self.leave_removed(&one.id, found))?;
         }
@@ -69,8 +87,9 @@ impl Volume {
     /// # Errors
     /// `Degraded` if this node could not lead, because a backend is unreachable.
     pub(crate) fn check_backends(&self, force: bool) -> Result<u64> {
-        let survey = self.survey()?;
-        require_backends(&survey, &self.registry.specs(), force).map_err(|failure| {
+        let survey = self.survey(force)?;
+        let ballot = Ballot::read(&survey, &self.registry.voting);
+        require_quorum(&ballot, &survey, &self.registry.specs(), force).map_err(|failure| {
             let statuses = self.registry.statuses().into_iter();
             let mut missing =
                 statuses.filter(|one| survey.backends.iter().all(|seen| seen.id != one.id));
@@ -79,12 +98,19 @@ impl Volume {
                 None => failure,
             }
         })?;
-        Ok(survey.highest_epoch())
+        Ok(survey.highest_epoch().max(ballot.highest_epoch))
     }
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
     pub(crate) fn compare_standby(&self) -> Result<Standing> {
-        let mut survey = self.survey()?;
+        let mut survey = self.survey(false)?;
+        if let Some(election) = Ballot::read(&survey, &self.registry.voting)
+            .election()
+            .filter(|one| !one.sources().is_empty())
+        {
+            survey = survey.only(&election.sources());
+            self.namespace.db.set_voters(election.set.voters.into_values().collect());
+        }
         require_backends(&survey, &self.registry.specs(), true)?;
         if survey.is_within(&self.checkpointer.history()) {
             return Ok(Standing::Current);

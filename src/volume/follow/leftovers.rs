@@ -8,11 +8,11 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::replication::{Conflict, Policy, Quorum, Survey};
-use crate::types::Ino;
+use super::election::require_backends;
+use crate::replication::{Conflict, Level, Policy, Quorum, Survey};
 use crate::types::error::{Result, failed};
+use crate::types::{Ino, WriterId};
 use crate::volume::handle::Volume;
-use crate::volume::startup::require_backends;
 
 const MARKER: &str = "cluster/replicated";
 const MAX_LEFTOVERS: usize = 16;
@@ -35,6 +35,9 @@ fn policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
 }
 
 fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
+    if volume.registry.voting.has_voters() {
+        return policy.level != Level::LocalDurability;
+    }
     let is_replica = !volume.registry.is_local_cache();
     let locations = volume.registry.specs().len() + usize::from(is_replica);
     policy.copies_to_wait_for(locations, is_replica) > usize::from(is_replica)
@@ -63,8 +66,9 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
         volume.local_only_files() == 0
             && !metadata.local_syncs
             && !metadata.holders.is_empty()
-            && volume.vfs.write.interval.uncommitted().files == 0
-            && volume.vfs.journal().lag().is_zero()
+            && (volume.registry.voting.has_voters()
+                || (volume.vfs.write.interval.uncommitted().files == 0
+                    && volume.vfs.journal().lag().is_zero()))
     };
     if !path.exists() && (is_fresh || has_caught_up()) {
         fs::write(path, "").map_err(failed)?;
@@ -74,10 +78,13 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
 
 /// Returns whether the successor of a standby has every change that the standby has acknowledged.
 pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<bool> {
+    let history = volume.checkpointer.history();
+    let mut writers = history.vector.keys().filter_map(|writer| WriterId::parse(writer));
     Ok(volume.dir.join(MARKER).exists()
         && policies(volume)?.iter().all(|policy| waits_for_backend(volume, policy))
-        && require_backends(survey, &volume.registry.specs(), false).is_ok()
-        && survey.has_adopted(&volume.checkpointer.history()))
+        && (writers.any(|writer| volume.registry.voting.covers(writer))
+            || (require_backends(survey, &volume.registry.specs(), false).is_ok()
+                && survey.has_adopted(&history))))
 }
 
 /// Returns a leftover that is older than the grace period of garbage collection, or one too many.

@@ -5,6 +5,7 @@
 //! open tree; `handover` prepares and ends the old one.
 
 pub(crate) mod create;
+pub(crate) mod election;
 pub(crate) mod handover;
 pub(crate) mod leftovers;
 mod readiness;

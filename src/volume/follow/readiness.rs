@@ -1,6 +1,7 @@
 //! Tells whether a cluster's node can accept writes, now or as the next leader.
 
 use crate::replication::machine::DomainSet;
+use crate::replication::voting::{Election, MIN_VOTERS};
 use crate::replication::{BackendState, cause_and_hint};
 use crate::store::StoreError;
 use crate::types::BackendId;
@@ -65,17 +66,45 @@ impl Volume {
         None
     }
 
-    /// Returns why a failover to this node would not restore writes. It sends no request.
-    pub(crate) fn failover_obstacle(&self) -> Option<String> {
-        let mut statuses = self.registry.statuses().into_iter();
-        if let Some(down) =
-            statuses.find(|one| one.state == BackendState::Down && self.may_write_to(&one.id))
-        {
-            let cause = cause_and_hint(&down.last_error);
-            return Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id));
+    /// Returns the election that this node could hold now, without the store `lost`.
+    pub(crate) fn possible_election(&self, lost: Option<&BackendId>) -> Option<Election> {
+        let absent = self.dispensable_backends(false);
+        let present = self
+            .registry
+            .markers()
+            .into_iter()
+            .filter(|(id, _)| !absent.contains(id) && Some(id) != lost);
+        Election::new(
+            &self.registry.voting.known()?,
+            &present.map(|(id, store)| (store, id)).collect(),
+        )
+    }
+
+    fn backend_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {
+        if let Some(election) = self.possible_election(lost) {
+            let is_behind = election.sources().len() < election.set.majority();
+            return election.obstacle().or_else(|| {
+                is_behind.then(|| "writes would wait until another store has caught up".to_owned())
+            });
         }
+        if lost.is_some() {
+            return Some(format!(
+                "the leader's store is needed until {MIN_VOTERS} stores are in sync"
+            ));
+        }
+        let mut statuses = self.registry.statuses().into_iter();
+        let down =
+            statuses.find(|one| one.state == BackendState::Down && self.may_write_to(&one.id))?;
+        let cause = cause_and_hint(&down.last_error);
+        Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id))
+    }
+
+    /// Returns why a failover to this node would not restore writes, if the store `lost` fails with
+    /// the leader. It sends no request.
+    pub(crate) fn failover_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {
         let following = self.follower.as_deref().map(following);
-        self.policy_obstacle()
+        self.backend_obstacle(lost)
+            .or_else(|| self.policy_obstacle())
             .or_else(|| self.disk_obstacle())
             .or_else(|| stale_cause(following.as_ref()?).cloned())
     }

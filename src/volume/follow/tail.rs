@@ -7,7 +7,9 @@ use super::settings::{adopt_settings, listed_backends};
 use crate::backends::{BackendError, BackendSpec, ErrorKind};
 use crate::config::Config;
 use crate::metadata::BackendRecord;
-use crate::replication::{BackendList, Head, Poll, ReplicationError, Tombstone, TreeReader};
+use crate::replication::{
+    BackendList, Head, Poll, ReplicationError, Scope, Tombstone, TreeReader, Watermark,
+};
 use crate::runtime::Worker;
 use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, counted};
@@ -29,9 +31,20 @@ impl Volume {
         Ok(())
     }
 
+    /// Returns how much a follower may show, if the volume has voters.
+    fn watermark(&self) -> Result<Option<Watermark>> {
+        let peers = self.registry.peers().filter(|_| self.registry.voting.has_voters());
+        let Some((peers, follower)) = peers.zip(self.follower.as_ref()) else { return Ok(None) };
+        peers
+            .watermark()
+            .inspect_err(|error| follower.note_problem(error.to_string()))
+            .map_err(failed)
+    }
+
     /// Applies the writer's new changes. Returns whether the tree then has every change that the
     /// reachable backends had at the time of the call.
     pub(crate) fn catch_up(&self) -> Result<bool> {
+        let watermark = self.watermark()?;
         let _updating = self.updating.read();
         let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
         else {
@@ -42,9 +55,14 @@ impl Volume {
                 self.registry.failed(id, error);
             }
         };
-        let backends = self.registry.reachable();
+        let mut backends = self.registry.reachable();
+        if let Some(mark) = &watermark {
+            backends.retain(|(id, _)| mark.stores.contains(id));
+            self.registry.voting.liveness.impatient(&mut backends);
+        }
         let updated = follower.update(&Poll {
             backends: &backends,
+            scope: watermark.as_ref().map_or(Scope::Newer, Scope::UpTo),
             bridge: &self.bridge,
             reader: Some(self.vfs.base.following.as_ref()),
             is_final: false,

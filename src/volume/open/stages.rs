@@ -158,7 +158,11 @@ impl Stages<'_> {
             CheckpointerOptions {
                 dir: self.dir.join("checkpoints"),
                 volume: self.identity.id,
-                writer: WriterId::random(),
+                writer: self
+                    .registry
+                    .term()
+                    .get()
+                    .map_or_else(WriterId::random, |term| term.session),
                 profile: self.identity.profile.clone(),
                 delta_interval: Duration::from_secs(config.checkpoint.delta_interval_s.max(1)),
                 base_interval: Duration::from_secs(config.checkpoint.base_interval_s.max(1)),

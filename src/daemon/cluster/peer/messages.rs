@@ -60,6 +60,8 @@ pub(crate) enum PeerRequest {
     FetchSettings,
     /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current one.
     AwaitChange(Option<Position>),
+    /// Leader only. Returns what the whole in-sync set has.
+    Watermark,
     /// Leader only. Runs an operation, in the form of the control socket.
     Call(Value),
     /// Leader only.

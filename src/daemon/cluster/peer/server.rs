@@ -163,6 +163,17 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
         Ok(PeerRequest::FetchKeys) => {
             server.blocking(|elector| encode(&elector.fetch_keys()?)).await
         }
+        Ok(PeerRequest::Watermark) => match server
+            .elector
+            .node
+            .leading_epoch()
+            .and_then(|_| server.elector.state.volume().ok())
+        {
+            Some(volume) if !volume.registry.is_passive() => {
+                encode(&volume.vfs.journal().watermark())
+            }
+            _ => return Json(Reply::NotLeader),
+        },
         Ok(PeerRequest::AwaitChange(seen)) => match server.await_change(seen).await {
             Some(position) => encode(&position),
             None => return Json(Reply::NotLeader),

@@ -7,6 +7,7 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
 use crate::replication::send::deadline::{LevelDeadline, Patience};
+use crate::replication::voting::VoterWait;
 
 fn majority(places: usize) -> usize {
     3.max(places / 2 + 1).min(places)
@@ -71,7 +72,11 @@ impl Checkpointer {
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         let (this, policy) = (Arc::clone(self), policy.clone());
         async move {
-            let mut deadline = LevelDeadline::new(patience, this.options.level_deadline);
+            let mut voters = VoterWait::new(&this.registry, &policy);
+            let mut deadline = LevelDeadline::new(
+                patience.under(&this.registry.voting),
+                this.options.level_deadline,
+            );
             let mut changes = this.events.subscribe();
             loop {
                 let [level, quorum] = this.requirements(sequence, &policy);
@@ -81,7 +86,10 @@ impl Checkpointer {
                     || this.registry.write_refusal().is_some()
                     || this.shutdown.is_triggered();
                 let waiter = this.registry.waiter(&policy, is_on_backend, is_late);
-                let outcome = match waiter.decide(&[level, quorum]) {
+                let is_in_sync = voters.is_met(|id| this.held_by(id) >= sequence, is_late)?;
+                let decision =
+                    if is_in_sync { waiter.decide(&[level, quorum]) } else { Decision::Wait };
+                let outcome = match decision {
                     Decision::Wait => {
                         this.note_awaited(sequence);
                         None
@@ -158,6 +166,10 @@ impl Checkpointer {
     /// the quorum is `max(3, N/2 + 1)`, capped at N. A backend whose writes wait for a blockchain
     /// counts towards N only if the file data needs it too.
     fn wanted(&self, policy: &Policy) -> usize {
+        if self.registry.voting.has_voters() {
+            // The in-sync set takes the place of this quorum.
+            return 0;
+        }
         let places = self.registry.places_now().max(1);
         let local_counts = !self.registry.is_local_cache();
         match policy.level {

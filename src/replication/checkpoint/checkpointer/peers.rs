@@ -58,7 +58,7 @@ impl Checkpointer {
         self.update_peer(id, |peer| peer.requested += 1);
     }
 
-    pub(super) fn is_reconciled(&self, id: &BackendId) -> bool {
+    pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
         let (peer, current) = (self.peer(id), self.registry.get(id));
         peer.reconciled.zip(current).is_some_and(|((opening, request), current)| {
             request == peer.requested

@@ -338,9 +338,16 @@ impl<'c> Publisher<'c> {
         let Some(head) = unknown else { return Ok(false) };
         let owns = checkpointer.registry.access() == BackendAccess::Write;
         // This session's own writer id is ahead when a running virtual machine was rolled back.
-        let ahead = head.manifest.writer.stream() == checkpointer.options.writer.stream()
-            || checkpointer.history().relation_to(&head.manifest, &checkpointer.namespace)?
-                == Relation::Ahead;
+        let is_own = head.manifest.writer.stream() == checkpointer.options.writer.stream();
+        let voting = &checkpointer.registry.voting;
+        if !is_own && voting.covers(head.manifest.writer) {
+            return conflicts.add_leftover(head, sources).map(|_| false);
+        }
+        // An election loads from the in-sync set alone, so it would never fast-forward to this head.
+        let ahead = is_own
+            || (!voting.has_voters()
+                && checkpointer.history().relation_to(&head.manifest, &checkpointer.namespace)?
+                    == Relation::Ahead);
         if ahead && owns {
             // The tree cannot be replaced under a mount, and any write would now diverge.
             let (known, found) = (history.highest(), head.manifest.sequence);

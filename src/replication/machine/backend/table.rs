@@ -56,6 +56,8 @@ pub struct Fleet {
     /// Whether the local store is a cache.
     cache: bool,
     shared_disks: SharedDisks,
+    /// The stores that vote in a cluster, or are being filled to do so.
+    voters: BTreeSet<BackendId>,
     access: BackendAccess,
     /// The state in which a new backend starts.
     return_check: ReturnCheck,
@@ -100,6 +102,7 @@ impl Fleet {
             ceiling: None,
             cache: false,
             shared_disks: SharedDisks::default(),
+            voters: BTreeSet::new(),
             access: BackendAccess::Write,
             return_check: ReturnCheck::Disabled,
             cached: CachedLocations::default(),
@@ -121,6 +124,14 @@ impl Fleet {
 
     pub(crate) fn set_shared_disks(&mut self, shared: SharedDisks) {
         if std::mem::replace(&mut self.shared_disks, shared) != self.shared_disks {
+            self.losses += 1;
+            self.changed();
+        }
+    }
+
+    pub(crate) fn set_voters(&mut self, voters: BTreeSet<BackendId>) {
+        if std::mem::replace(&mut self.voters, voters) != self.voters {
+            self.epoch += 1;
             self.losses += 1;
             self.changed();
         }
@@ -692,7 +703,9 @@ impl Fleet {
         places.thrifty = self.is_thrifty();
         let unplugged = self.members.iter().filter(|(_, one)| one.allowed_absence().is_some());
         places.unplugged = unplugged.filter_map(|(id, _)| places.number(id)).collect();
-        let complete = self.members.iter().filter(|(_, member)| member.complete);
+        places.voters.clone_from(&self.voters);
+        let complete =
+            self.members.iter().filter(|(id, one)| one.complete || self.voters.contains(id));
         places.complete = complete.filter_map(|(id, _)| places.number(id)).collect();
         places
     }

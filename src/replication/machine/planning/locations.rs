@@ -2,7 +2,7 @@
 //!
 //! Locations and failure domains are numbered, so that queries are cheap. Performs no I/O.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,6 +79,8 @@ pub struct Places {
     pub thrifty: bool,
     /// Indices of the backends with `complete=1`, which get a copy of everything.
     pub(crate) complete: Vec<usize>,
+    /// The voting stores of a cluster. They are complete, and release no replica.
+    pub(crate) voters: BTreeSet<BackendId>,
     /// Indices of the removable disks that are not plugged in.
     pub(crate) unplugged: Vec<usize>,
 }

@@ -107,7 +107,8 @@ impl<'c> Content<'c> {
                 .places
                 .number(&place.id)
                 .is_some_and(|n| moment.places.complete.contains(&n));
-        place.draining || untimely || self.policy.exclude.contains(&place.id)
+        let is_draining = place.draining && !moment.places.voters.contains(&place.id);
+        is_draining || untimely || self.policy.exclude.contains(&place.id)
     }
 
     /// Returns whether `place` is in a tier that should hold no replica at this content's age.
@@ -136,7 +137,9 @@ impl<'c> Content<'c> {
                 Standing::Good => {
                     let domain = places.domain(number, self.policy.distinct);
                     sorted.held.insert(domain);
-                    if moved == Some(number) || self.is_unwanted(&places.all[number], moment) {
+                    if (moved == Some(number) || self.is_unwanted(&places.all[number], moment))
+                        && !places.voters.contains(&copy.backend)
+                    {
                         sorted.leaving.push(number);
                     } else {
                         sorted.kept.push((number, copy));

@@ -1,0 +1,97 @@
+//! A candidate's requests to the storage nodes: it reads their votes, fences them, and notes its term.
+
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+
+use super::rules::Election;
+use super::state::Voting;
+use crate::backends::vote::{InSyncSet, Stores, Term, Vote, Voter};
+use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::replication::recovery::survey::{Survey, Surveyed};
+
+/// These requests and their responses are a few kilobytes, and wait for no upload.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+type Request<'r> = BoxFuture<'r, Result<Vote, BackendError>>;
+
+pub(super) fn voter_of(backend: &dyn Backend) -> Option<&dyn Voter> {
+    backend.journal()?.voter()
+}
+
+/// Like [`voter_of`], if this session has the rights that a leader needs there.
+pub(super) fn writable_voter(backend: &dyn Backend) -> Option<&dyn Voter> {
+    let can = backend.capabilities();
+    voter_of(backend).filter(|_| can.delete && can.durable && !can.read_only)
+}
+
+pub(super) async fn in_time(request: Request<'_>) -> Result<Vote, BackendError> {
+    let late =
+        || BackendError::new(ErrorKind::Unavailable, format!("no response within {DEADLINE:?}"));
+    tokio::time::timeout(DEADLINE, request).await.map_err(|_| late())?
+}
+
+/// The responses of the surveyed storage nodes.
+#[derive(Default)]
+pub(crate) struct Ballot {
+    responding: Stores,
+    newest: Option<InSyncSet>,
+    pub highest_epoch: u64,
+}
+
+impl Ballot {
+    fn collect<'s>(
+        survey: &'s Survey,
+        voting: &Voting,
+        request: impl Fn(&'s dyn Backend) -> Option<Request<'s>>,
+    ) -> Self {
+        let call = |one: &'s Surveyed| {
+            let sent = request(one.backend.as_ref())?;
+            Some(async move { (one, in_time(sent).await) })
+        };
+        let mut ballot = Self::default();
+        for (one, response) in
+            survey.bridge.block_on(join_all(survey.backends.iter().filter_map(call)))
+        {
+            match response {
+                Ok(vote) => {
+                    voting.learn(vote.in_sync.as_ref());
+                    ballot.highest_epoch = ballot.highest_epoch.max(vote.epoch());
+                    ballot.responding.extend(one.backend.id().map(|store| (store, one.id.clone())));
+                }
+                Err(error) => tracing::warn!(%error, backend = %one.id, "a store does not vote"),
+            }
+        }
+        ballot.newest = voting.known();
+        ballot.highest_epoch =
+            ballot.newest.iter().map(|set| set.epoch).fold(ballot.highest_epoch, u64::max);
+        ballot
+    }
+
+    pub fn read(survey: &Survey, voting: &Voting) -> Self {
+        Self::collect(survey, voting, |backend| Some(voter_of(backend)?.read_vote(survey.volume)))
+    }
+
+    /// Makes the stores refuse every earlier leader.
+    pub fn fence(survey: &Survey, voting: &Voting, term: Term) -> Self {
+        Self::collect(survey, voting, |backend| {
+            Some(writable_voter(backend).inspect(|voter| voter.bind(term))?.advance(None))
+        })
+    }
+
+    /// Returns `None` if the volume has no voters.
+    pub fn election(&self) -> Option<Election> {
+        Election::new(self.newest.as_ref()?, &self.responding)
+    }
+
+    /// Begins `term` on the fenced stores, so that later leaders recognise what it leaves behind.
+    /// Without a majority, as in a forced promotion, the volume has no voters from now on.
+    pub fn begin(self, survey: &Survey, voting: &Voting, term: Term) -> Self {
+        let is_forced = self.election().is_some_and(|election| election.obstacle().is_some());
+        let inherited = if is_forced { Some(InSyncSet::default()) } else { self.newest };
+        let set = voting.lead(term, inherited.as_ref());
+        Self::collect(survey, voting, |backend| {
+            inherited.as_ref().and(writable_voter(backend)).map(|voter| voter.advance(Some(&set)))
+        })
+    }
+}

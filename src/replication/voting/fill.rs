@@ -1,0 +1,125 @@
+//! Brings a store up to date, so that it can join the in-sync set while writes continue.
+//!
+//! The planner makes the copies. A first pass waits for the bulk of them and holds up no write. Then
+//! acknowledgements begin to wait for the store, and a second pass covers what was written meanwhile.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::wait::has_good_copy;
+use crate::metadata::ContentRecord;
+use crate::replication::checkpoint::checkpointer::Checkpointer;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::replicator::Replicator;
+use crate::runtime::Shutdown;
+use crate::types::{BackendId, Cid};
+
+const PAGE: usize = 1024;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct Fill {
+    pub replicator: Arc<Replicator>,
+    pub checkpointer: Arc<Checkpointer>,
+    pub store: Uuid,
+    pub id: BackendId,
+    pub is_voter: bool,
+    /// The backend's replica records are those of a store that was wiped.
+    pub has_stale_records: bool,
+    /// Triggered when the store stops responding or accepting writes, or the session ends.
+    pub cancel: Shutdown,
+}
+
+impl Fill {
+    pub fn run(&self) -> Result<()> {
+        let shared = &self.replicator.shared;
+        if self.has_stale_records {
+            shared.namespace.forget_backend(&self.id)?;
+        }
+        self.checkpointer.serve_backends();
+        self.await_checkpoint()?;
+        self.replicator.look_at_all();
+        self.await_contents()?;
+        shared.registry.voting.change(|roster| roster.joining.insert(self.store, self.id.clone()));
+        self.await_chains()?;
+        self.await_contents()?;
+        self.await_checkpoint()
+    }
+
+    fn wait_until(&self, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+        while !self.cancel.is_triggered() {
+            if is_done()? {
+                return Ok(());
+            }
+            self.replicator.registry().activity().note();
+            if self.cancel.wait(POLL_INTERVAL) {
+                break;
+            }
+        }
+        Err(ReplicationError::WentDown)
+    }
+
+    fn await_checkpoint(&self) -> Result<()> {
+        let checkpointer = &self.checkpointer;
+        let sequence = checkpointer.write_local()?;
+        self.wait_until(|| {
+            Ok(checkpointer.is_reconciled(&self.id) && checkpointer.held_by(&self.id) >= sequence)
+        })
+    }
+
+    /// Waits until the files whose earlier patches the store may lack have been committed and copied.
+    fn await_chains(&self) -> Result<()> {
+        let chains = &self.replicator.shared.namespace.chains;
+        let mut earlier: HashSet<u64> = chains.all().values().map(|chain| chain.id).collect();
+        // No store has their patches.
+        for chain in chains.unreplayed_chains()?.values() {
+            earlier.remove(&chain.id);
+        }
+        self.checkpointer.streams().request_sealing();
+        self.wait_until(|| Ok(chains.all().values().all(|chain| !earlier.contains(&chain.id))))
+    }
+
+    /// Returns whether the store lacks a content that can be copied to it.
+    fn lacks(&self, root: &Cid, record: &ContentRecord) -> Result<bool> {
+        let places = self.replicator.registry().places();
+        let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
+        if record.refs == 0
+            || has_good_copy(record, &self.id, &places)
+            || !record.good_copies().any(|copy| is_readable(&copy.backend))
+        {
+            return Ok(false);
+        }
+        let is_excluded = self.replicator.machine().policy_of(record).exclude.contains(&self.id);
+        if is_excluded && !self.is_voter {
+            let text = format!(
+                "the policy of {root} excludes it, but a voting store must hold every file"
+            );
+            return Err(std::io::Error::other(text).into());
+        }
+        Ok(!is_excluded)
+    }
+
+    fn await_contents(&self) -> Result<()> {
+        let shared = &self.replicator.shared;
+        let mut after = None;
+        loop {
+            let mut page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(*last);
+            let mut is_requested = false;
+            self.wait_until(|| {
+                for (root, record) in std::mem::take(&mut page) {
+                    if self.lacks(&root, &record)? {
+                        page.extend(shared.namespace.content(&root)?.map(|now| (root, now)));
+                    }
+                }
+                if !std::mem::replace(&mut is_requested, true) {
+                    shared.submit(&page.iter().map(|(root, _)| *root).collect::<Vec<_>>());
+                }
+                Ok(page.is_empty())
+            })?;
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The thread that reads one storage node's vote at short intervals, and reopens it after an outage.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use super::ballot::{in_time, voter_of};
+use crate::replication::error::ReplicationError;
+use crate::replication::replicator::Replicator;
+use crate::runtime::Shutdown;
+use crate::types::{BackendId, VolumeId};
+
+const INTERVAL: Duration = Duration::from_millis(200);
+/// The interval while the volume has no voters or the store is down.
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Heartbeat {
+    pub replicator: Weak<Replicator>,
+    pub volume: VolumeId,
+    pub id: BackendId,
+}
+
+impl Heartbeat {
+    /// Runs until the session ends or the backend is removed.
+    pub fn run(self, shutdown: &Shutdown) {
+        let mut pause = Duration::ZERO;
+        while !shutdown.wait(pause)
+            && let Some(replicator) = self.replicator.upgrade()
+        {
+            let registry = Arc::clone(replicator.registry());
+            if !registry.contains(&self.id) {
+                return registry.voting.liveness.forget(&self.id);
+            }
+            if registry.get(&self.id).is_none() {
+                replicator.probe_now(&self.id);
+            }
+            let is_up = self.beat(&replicator).is_some();
+            pause = if is_up && registry.voting.has_voters() { INTERVAL } else { SLOW_INTERVAL };
+        }
+    }
+
+    fn beat(&self, replicator: &Replicator) -> Option<()> {
+        let registry = replicator.registry();
+        let voting = &registry.voting;
+        let (backend, down) = registry.get_with_cancel(&self.id)?;
+        let request = voter_of(backend.as_ref())?.read_vote(self.volume);
+        let sent = Instant::now();
+        voting.liveness.sent(&self.id, sent);
+        let vote = match replicator.shared.calls.until(down).wait(in_time(request)) {
+            Ok(vote) => vote,
+            Err(ReplicationError::Backend(error)) => {
+                registry.failed(&self.id, &error);
+                return Some(());
+            }
+            Err(_) => return None,
+        };
+        voting.liveness.answered(&self.id, sent);
+        voting.learn(vote.in_sync.as_ref());
+        if voting.roster().is_some_and(|roster| !vote.admits(&roster.term)) {
+            let reason = format!(
+                "store \"{}\" has voted for another leader, in epoch {}",
+                self.id,
+                vote.epoch()
+            );
+            if registry.fence(reason.clone()) {
+                tracing::error!(reason, "this mount is fenced and accepts no more writes");
+            }
+        }
+        Some(())
+    }
+}

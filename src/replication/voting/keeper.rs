@@ -1,0 +1,273 @@
+//! The thread that watches a cluster's storage nodes and, on the leader, maintains the in-sync set.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use uuid::Uuid;
+
+use super::ballot::{in_time, writable_voter};
+use super::fill::Fill;
+use super::heartbeat::Heartbeat;
+use super::liveness::silence;
+use super::rules::{MIN_VOTERS, Observed, Roster};
+use crate::backends::BackendSpec;
+use crate::backends::vote::{InSyncSet, Stores};
+use crate::replication::backend::registry::Registry;
+use crate::replication::checkpoint::checkpointer::Checkpointer;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::policy::Policy;
+use crate::replication::replicator::Replicator;
+use crate::runtime::{Shutdown, Worker};
+use crate::types::BackendId;
+
+const TICK: Duration = Duration::from_millis(50);
+/// The tick of a follower, and of a volume without storage nodes.
+const SLOW_TICK: Duration = Duration::from_millis(250);
+/// How long a store stays out after it has held up a write, or its fill has failed.
+const COOLDOWN: Duration = Duration::from_secs(10);
+
+/// A fill, which ends when this is dropped.
+struct RunningFill {
+    id: BackendId,
+    cancel: Shutdown,
+    /// `None` once it has succeeded.
+    thread: Option<JoinHandle<Result<()>>>,
+}
+
+impl Drop for RunningFill {
+    fn drop(&mut self) {
+        self.cancel.trigger();
+    }
+}
+
+pub(crate) struct Keeper {
+    replicator: Arc<Replicator>,
+    checkpointer: Arc<Checkpointer>,
+    registry: Arc<Registry>,
+    shutdown: Shutdown,
+    heartbeats: BTreeMap<BackendId, JoinHandle<()>>,
+    fills: BTreeMap<Uuid, RunningFill>,
+    /// The last store that has replaced a wiped one at each backend.
+    replacements: BTreeMap<BackendId, Uuid>,
+}
+
+impl Keeper {
+    /// Starts the thread, which ends on `shutdown`. The session must have its peers.
+    pub fn start(
+        replicator: &Arc<Replicator>,
+        checkpointer: &Arc<Checkpointer>,
+        shutdown: Shutdown,
+    ) -> std::io::Result<()> {
+        let keeper = Self {
+            replicator: Arc::clone(replicator),
+            checkpointer: Arc::clone(checkpointer),
+            registry: Arc::clone(replicator.registry()),
+            shutdown,
+            heartbeats: BTreeMap::new(),
+            fills: BTreeMap::new(),
+            replacements: BTreeMap::new(),
+        };
+        Worker::new("cairn-voters").run(move || keeper.run())
+    }
+
+    fn run(mut self) {
+        let mut is_failing = false;
+        loop {
+            let result = self.step();
+            if let (Err(error), false) = (&result, is_failing) {
+                tracing::warn!(%error, "cannot change the in-sync set; retrying");
+            }
+            is_failing = result.is_err();
+            let is_urgent = !self.heartbeats.is_empty() && !self.registry.is_passive();
+            if self.shutdown.wait(if is_urgent { TICK } else { SLOW_TICK }) {
+                return;
+            }
+        }
+    }
+
+    fn step(&mut self) -> Result<()> {
+        let registry = Arc::clone(&self.registry);
+        let voting = &registry.voting;
+        let mut nodes = registry.specs();
+        nodes.retain(BackendSpec::is_storage_node);
+        self.start_heartbeats(&nodes)?;
+        voting.learn(registry.peers().and_then(|peers| peers.in_sync_set()).as_ref());
+        let voters = voting.known().unwrap_or_default().voters;
+        self.replicator.shared.namespace.db.set_voters(voters.into_values().collect());
+        let Some(roster) = voting.roster().filter(|_| !registry.is_fenced()) else { return Ok(()) };
+
+        nodes.retain(|spec| self.is_in_service(spec));
+        let is_leaving = |id: &BackendId| nodes.iter().all(|spec| spec.id != *id);
+        let mut wanted = self.candidates(&nodes, &roster);
+        wanted.extend(roster.set.voters.clone());
+        wanted.extend(roster.in_sync.clone());
+        registry.fleet().write().set_voters(wanted.values().cloned().collect());
+        let mut seen = self.observe(&wanted, &roster);
+        seen.leaving =
+            wanted.iter().filter(|(_, id)| is_leaving(id)).map(|(store, _)| *store).collect();
+
+        wanted.retain(|store, _| !roster.in_sync.contains_key(store));
+        voting.filling.lock().retain(|id, _| wanted.values().any(|other| other == id));
+        wanted.retain(|store, _| seen.usable.contains(store));
+        seen.filled = self.run_fills(&wanted, &roster)?;
+        let proposal = voting.change(|roster| {
+            roster.joining.retain(|store, _| self.fills.contains_key(store));
+            roster.propose(&seen)
+        });
+        let Some(set) = proposal.flatten() else { return Ok(()) };
+        self.fills.retain(|store, _| !set.members.contains(store));
+        self.commit(&set, &roster)
+    }
+
+    fn start_heartbeats(&mut self, nodes: &[BackendSpec]) -> Result<()> {
+        self.heartbeats.retain(|_, thread| !thread.is_finished());
+        for BackendSpec { id, .. } in nodes {
+            if !self.heartbeats.contains_key(id) {
+                let heartbeat = Heartbeat {
+                    replicator: Arc::downgrade(&self.replicator),
+                    volume: self.checkpointer.segment_id(0).volume,
+                    id: id.clone(),
+                };
+                let shutdown = self.shutdown.clone();
+                let thread =
+                    Worker::new("cairn-heartbeat").spawn(move || heartbeat.run(&shutdown))?;
+                self.heartbeats.insert(id.clone(), thread);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false if the user has asked for less than every file on this backend.
+    fn is_in_service(&self, spec: &BackendSpec) -> bool {
+        let table = self.registry.fleet().read();
+        let options = spec.options();
+        table.get(&spec.id).is_some_and(|one| !one.record.draining && !one.record.read_only)
+            && !table.moves.is_retiring(&spec.id)
+            && !options.read_only
+            && options.complete != Some(false)
+    }
+
+    /// Returns the reachable stores that should vote: those that are meant to hold every file.
+    fn candidates(&self, nodes: &[BackendSpec], roster: &Roster) -> Stores {
+        let voters = &roster.set.voters;
+        let is_first = voters.is_empty();
+        if is_first && nodes.len() < MIN_VOTERS {
+            return Stores::new();
+        }
+        let mut policies = if is_first { self.replicator.policies().all() } else { Vec::new() };
+        policies.push(Arc::new(self.checkpointer.policy()));
+        let rivals = if is_first { self.registry.specs().len() } else { nodes.len() };
+        let candidate = |spec: &BackendSpec| {
+            let is_complete =
+                spec.options().complete == Some(true) || voters.values().any(|id| *id == spec.id);
+            let fills = |policy: &Arc<Policy>| {
+                !policy.exclude.contains(&spec.id)
+                    && (is_complete
+                        || (usize::from(policy.target) >= rivals && policy.tiers.is_empty()))
+            };
+            let backend = self.registry.get(&spec.id).filter(|_| policies.iter().all(fills))?;
+            writable_voter(backend.as_ref())?;
+            Some((backend.id()?, spec.id.clone()))
+        };
+        let found: Stores = nodes.iter().filter_map(candidate).collect();
+        if is_first && found.len() < MIN_VOTERS { Stores::new() } else { found }
+    }
+
+    /// Finds the usable stores, and notes whether enough members accept writes.
+    fn observe(&self, stores: &Stores, roster: &Roster) -> Observed {
+        let voting = &self.registry.voting;
+        let places = self.registry.places();
+        let markers = self.registry.markers();
+        let accepts = |(store, id): &(&Uuid, &BackendId)| {
+            markers.get(id) == Some(store) && places.get(id).is_some_and(|place| place.takes(0))
+        };
+        let members = roster.in_sync.iter().filter(accepts).count();
+        *voting.obstacle.lock() = (members < roster.set.majority()).then(|| {
+            format!(
+                "only {members} of the {} voting stores can take writes and have all earlier ones, \
+                 which is no majority",
+                roster.set.voters.len()
+            )
+        });
+        let mut stragglers = voting.stragglers.lock();
+        stragglers.retain(|_, since| since.elapsed() < COOLDOWN);
+        let is_prompt = |(store, id): &(&Uuid, &BackendId)| {
+            !voting.liveness.is_silent(id) && !stragglers.contains_key(store)
+        };
+        // A fill saturates a slow line, which must not end it.
+        let is_loading = |(store, _): &(&Uuid, &BackendId)| {
+            self.fills.contains_key(store) && roster.awaited().all(|(other, _)| other != *store)
+        };
+        let usable = stores.iter().filter(accepts).filter(|one| is_prompt(one) || is_loading(one));
+        Observed { usable: usable.map(|(store, _)| *store).collect(), ..Observed::default() }
+    }
+
+    /// Keeps a fill running for each of `wanted`. Returns those that have succeeded.
+    fn run_fills(&mut self, wanted: &Stores, roster: &Roster) -> Result<Stores> {
+        let voting = &self.registry.voting;
+        self.fills.retain(|store, _| wanted.contains_key(store));
+        for (store, id) in wanted {
+            let is_voter = roster.set.voters.contains_key(store);
+            let replaces = !is_voter && roster.set.voters.values().any(|other| other == id);
+            // The records of a wiped store stay until a majority is in sync without it.
+            if self.fills.contains_key(store) || roster.in_sync.values().any(|other| other == id) {
+                continue;
+            }
+            let cancel = Shutdown::default();
+            let fill = Fill {
+                replicator: Arc::clone(&self.replicator),
+                checkpointer: Arc::clone(&self.checkpointer),
+                store: *store,
+                id: id.clone(),
+                is_voter,
+                has_stale_records: replaces
+                    && self.replacements.insert(id.clone(), *store) != Some(*store),
+                cancel: cancel.clone(),
+            };
+            voting.filling.lock().entry(id.clone()).or_default();
+            let thread = Some(Worker::new("cairn-fill").spawn(move || fill.run())?);
+            self.fills.insert(*store, RunningFill { id: id.clone(), cancel, thread });
+        }
+        self.fills.retain(|store, fill| {
+            let error =
+                match fill.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
+                    None | Some(Ok(Ok(()))) => return true,
+                    Some(Ok(Err(error))) => error.to_string(),
+                    Some(Err(_)) => "the fill has panicked".to_owned(),
+                };
+            tracing::warn!(error, backend = %fill.id, "cannot bring a store up to date; retrying");
+            voting.filling.lock().insert(fill.id.clone(), Some(error));
+            voting.stragglers.lock().insert(*store, Instant::now());
+            false
+        });
+        let filled = self.fills.iter().filter(|(_, fill)| fill.thread.is_none());
+        Ok(filled.map(|(store, fill)| (*store, fill.id.clone())).collect())
+    }
+
+    fn commit(&self, set: &InSyncSet, before: &Roster) -> Result<()> {
+        let registry = &self.registry;
+        registry.peers().ok_or(ReplicationError::ShuttingDown)?.commit_in_sync_set(set)?;
+        let members = || set.voters.iter().filter(|(store, _)| set.members.contains(store));
+        let store = async |(store, id): (&Uuid, &BackendId)| {
+            let backend = registry.get(id).filter(|backend| backend.id() == Some(*store));
+            let voter = backend.as_deref().and_then(writable_voter).ok_or_else(silence)?;
+            in_time(voter.advance(Some(set))).await
+        };
+        self.replicator.shared.calls.wait(try_join_all(members().map(store)))?;
+        registry.voting.learn(Some(set));
+        registry.voting.change(Roster::commit);
+        for (_, id) in before.in_sync.iter().filter(|(store, _)| !set.members.contains(store)) {
+            // This ends the calls to it, and the waits of a level that counts on it.
+            if registry.voting.liveness.is_silent(id) {
+                registry.failed(id, &silence());
+            }
+        }
+        self.replicator.shared.waiters.notify_all();
+        let names: BTreeSet<_> = members().map(|(_, id)| id.as_str()).collect();
+        tracing::info!(members = ?names, voters = set.voters.len(), "the in-sync set has changed");
+        Ok(())
+    }
+}

@@ -1,0 +1,257 @@
+//! Runs the rules against simulated stores and etcd, one request at a time in a seeded order.
+//!
+//! Former leaders keep running, requests get lost, stores are wiped and etcd is restored. Every new
+//! leader must load all that was acknowledged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fastrand::Rng;
+use uuid::Uuid;
+
+use super::rules::{Election, Observed, Roster};
+use crate::backends::vote::{InSyncSet, Stores, Term, Vote};
+use crate::types::{BackendId, VolumeId, WriterId};
+
+const MACHINES: usize = 4;
+const STEPS: usize = 600;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    AcknowledgesBeforeCommit,
+    LoadsFromOutsider,
+    WipedStoreVotes,
+}
+
+type Writes = BTreeSet<usize>;
+
+struct Store {
+    id: Uuid,
+    name: BackendId,
+    vote: Vote,
+    writes: Writes,
+}
+
+impl Store {
+    fn advance(&mut self, term: &Term, set: Option<&InSyncSet>) -> bool {
+        self.vote.advanced(term, set).map(|vote| self.vote = vote).is_some()
+    }
+}
+
+#[derive(Clone, Default)]
+struct Etcd {
+    leader: Option<Term>,
+    set: Option<InSyncSet>,
+}
+
+struct Leader {
+    roster: Roster,
+    writes: Writes,
+    /// What each store has confirmed.
+    stored: BTreeMap<Uuid, Writes>,
+    filled: Stores,
+    /// The requests that the last proposal still needs, last first. `None` stands for etcd.
+    requests: Vec<Option<Uuid>>,
+}
+
+struct Model {
+    random: Rng,
+    bug: Option<Bug>,
+    volume: VolumeId,
+    stores: Vec<Store>,
+    etcd: Etcd,
+    snapshot: Etcd,
+    leaders: Vec<Leader>,
+    acknowledged: Writes,
+    elections: usize,
+}
+
+impl Model {
+    fn new(seed: u64, bug: Option<Bug>) -> Self {
+        let name = |number| format!("s{number}").parse::<BackendId>().unwrap();
+        let voters: Stores = (0..3).map(|number| (Uuid::from_u128(number), name(number))).collect();
+        let members = voters.keys().copied().collect();
+        let set = Some(InSyncSet { voters, members, ..InSyncSet::default() });
+        let store = |number| Store {
+            id: Uuid::from_u128(number),
+            name: name(number),
+            vote: Vote { term: None, in_sync: set.clone() },
+            writes: Writes::new(),
+        };
+        Self {
+            random: Rng::with_seed(seed),
+            bug,
+            volume: VolumeId::random(),
+            stores: (0..MACHINES as u128).map(store).collect(),
+            etcd: Etcd { leader: None, set },
+            snapshot: Etcd::default(),
+            leaders: Vec::new(),
+            acknowledged: Writes::new(),
+            elections: 0,
+        }
+    }
+
+    fn reachable(&mut self) -> Vec<usize> {
+        (0..MACHINES).filter(|_| self.random.u8(..4) > 0).collect()
+    }
+
+    fn elect(&mut self) -> Option<Leader> {
+        let epochs = self.reachable().into_iter().map(|at| self.stores[at].vote.epoch());
+        let epoch = epochs.chain(self.etcd.leader.map(|term| term.epoch)).max().unwrap_or(0) + 1;
+        let term = Term { volume: self.volume, epoch, session: WriterId::random() };
+        self.etcd.leader = Some(term);
+        let mut fenced = self.reachable();
+        fenced.retain(|at| self.stores[*at].advance(&term, None));
+        let mut newest = self.etcd.set.clone();
+        for set in fenced.iter().flat_map(|at| &self.stores[*at].vote.in_sync) {
+            set.update(&mut newest);
+        }
+        let newest = newest?;
+        let identify = |at: &usize| {
+            let store = &self.stores[*at];
+            let namesake = newest.voters.iter().find(|(_, name)| **name == store.name);
+            let namesake = namesake.filter(|_| self.bug == Some(Bug::WipedStoreVotes));
+            (namesake.map_or(store.id, |(id, _)| *id), store.name.clone())
+        };
+        let election = Election::new(&newest, &fenced.iter().map(identify).collect())
+            .filter(|one| one.obstacle().is_none())?;
+        let roster = Roster::new(term, Some(&newest));
+        for at in fenced {
+            self.stores[at].advance(&term, Some(&roster.set));
+            if self.random.u8(..16) == 0 {
+                return None;
+            }
+        }
+        let source = match self.bug {
+            Some(Bug::LoadsFromOutsider) => self.random.choice(election.present.into_values()),
+            _ => self.random.choice(election.sources()),
+        }?;
+        let writes = self.stores.iter().find(|store| store.name == source)?.writes.clone();
+        Some(Leader {
+            roster,
+            writes,
+            stored: BTreeMap::new(),
+            filled: Stores::new(),
+            requests: Vec::new(),
+        })
+    }
+
+    fn propose(&mut self, leader: &mut Leader) {
+        let usable: BTreeSet<_> =
+            self.reachable().into_iter().map(|at| self.stores[at].id).collect();
+        let roster = &mut leader.roster;
+        roster.joining.retain(|store, _| usable.contains(store));
+        leader.filled.retain(|store, _| roster.joining.contains_key(store));
+        let voters = roster.set.voters.keys().copied();
+        let leaving =
+            voters.filter(|_| roster.set.voters.len() > 2 && self.random.u8(..12) == 0).collect();
+        if let Some(set) =
+            roster.propose(&Observed { usable, filled: leader.filled.clone(), leaving })
+        {
+            leader.filled.retain(|store, _| !set.members.contains(store));
+            leader.requests = set.members.into_iter().map(Some).chain([None]).collect();
+            if self.bug == Some(Bug::AcknowledgesBeforeCommit) {
+                roster.in_sync.retain(|store, _| roster.set.members.contains(store));
+            }
+        }
+    }
+
+    fn continue_commit(&mut self, leader: &mut Leader) {
+        let Roster { term, set, .. } = &leader.roster;
+        let has_succeeded = match leader.requests.pop() {
+            Some(Some(id)) => {
+                self.stores.iter_mut().any(|store| store.id == id && store.advance(term, Some(set)))
+            }
+            Some(None) if self.etcd.leader == Some(*term) => {
+                self.etcd.set = Some(set.clone());
+                true
+            }
+            _ => false,
+        };
+        if !has_succeeded || self.random.u8(..16) == 0 {
+            leader.requests.clear();
+        } else if leader.requests.is_empty() {
+            leader.roster.commit();
+        }
+    }
+
+    fn act(&mut self, leader: &mut Leader, step: usize) {
+        let store = &mut self.stores[self.random.usize(..MACHINES)];
+        match self.random.u8(..12) {
+            0 => drop(leader.writes.insert(step)),
+            1 if !leader.roster.in_sync.contains_key(&store.id) => {
+                leader.roster.joining.insert(store.id, store.name.clone());
+            }
+            2 if leader.requests.is_empty() => self.propose(leader),
+            3..=5 => self.continue_commit(leader),
+            _ if store.advance(&leader.roster.term, None) => {
+                store.writes.clone_from(&leader.writes);
+                leader.stored.insert(store.id, leader.writes.clone());
+                if leader.roster.joining.contains_key(&store.id) {
+                    leader.filled.insert(store.id, store.name.clone());
+                }
+            }
+            _ => {}
+        }
+        let is_acknowledged = |write: &&usize| {
+            leader.roster.may_acknowledge(|store, _| {
+                leader.stored.get(store).is_some_and(|all| all.contains(write))
+            })
+        };
+        self.acknowledged.extend(leader.writes.iter().filter(is_acknowledged));
+    }
+
+    /// Returns whether no acknowledged write was lost.
+    fn run(&mut self) -> bool {
+        for step in 0..STEPS {
+            match self.random.u16(..400) {
+                0 => {
+                    let store = &mut self.stores[self.random.usize(..MACHINES)];
+                    store.id = Uuid::from_u128(self.random.u128(..));
+                    store.vote = Vote::default();
+                    store.writes.clear();
+                }
+                1..=2 => self.snapshot = self.etcd.clone(),
+                3..=4 => self.etcd = self.snapshot.clone(),
+                5..=10 => {
+                    let elected = self.elect();
+                    self.elections += usize::from(elected.is_some());
+                    self.leaders.extend(elected);
+                }
+                roll if !self.leaders.is_empty() => {
+                    let at = self.leaders.len().saturating_sub(if roll < 80 { 2 } else { 1 });
+                    let mut leader = self.leaders.remove(at);
+                    self.act(&mut leader, step);
+                    self.leaders.insert(at, leader);
+                }
+                _ => {}
+            }
+            let newest = self.leaders.iter().max_by_key(|leader| leader.roster.term.epoch);
+            if newest.is_some_and(|leader| !self.acknowledged.is_subset(&leader.writes)) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+fn seeds() -> std::ops::Range<u64> {
+    0..std::env::var("CAIRN_MODEL_RUNS").map_or(2000, |text| text.parse().unwrap())
+}
+
+#[test]
+fn no_acknowledged_write_is_lost() {
+    let mut eventful = 0;
+    for seed in seeds() {
+        let mut model = Model::new(seed, None);
+        assert!(model.run(), "seed {seed}");
+        eventful += u64::from(model.elections > 2 && model.acknowledged.len() > 5);
+    }
+    assert!(eventful > seeds().end / 4, "only {eventful} runs had failovers and writes");
+}
+
+#[test]
+fn planted_bugs_lose_writes() {
+    for bug in [Bug::AcknowledgesBeforeCommit, Bug::LoadsFromOutsider, Bug::WipedStoreVotes] {
+        assert!(seeds().any(|seed| !Model::new(seed, Some(bug)).run()), "{bug:?} went unnoticed");
+    }
+}

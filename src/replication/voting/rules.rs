@@ -1,0 +1,183 @@
+//! The rules of the in-sync set. Performs no I/O.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use crate::backends::vote::{InSyncSet, Stores, Term};
+use crate::types::BackendId;
+
+/// Voting begins with this many stores, because fewer could not outlive one of them.
+pub(crate) const MIN_VOTERS: usize = 3;
+/// The unadopted records of an even earlier leader count as a conflict.
+const MAX_STREAMS: usize = 128;
+
+/// The stores on which a candidate can take over.
+#[derive(Debug, Clone)]
+pub(crate) struct Election {
+    /// The newest set that etcd or any of the stores knows.
+    pub set: InSyncSet,
+    /// The voters that have responded.
+    pub present: Stores,
+}
+
+impl Election {
+    /// Returns `None` if the volume has no voters.
+    pub fn new(set: &InSyncSet, responding: &Stores) -> Option<Self> {
+        let mut present = responding.clone();
+        present.retain(|store, _| set.voters.contains_key(store));
+        (!set.voters.is_empty()).then(|| Self { set: set.clone(), present })
+    }
+
+    /// Returns the stores that have every acknowledged write.
+    pub fn sources(&self) -> Vec<BackendId> {
+        let members = self.present.iter().filter(|(store, _)| self.set.members.contains(store));
+        members.map(|(_, id)| id.clone()).collect()
+    }
+
+    pub fn absent(&self) -> Vec<BackendId> {
+        let absent = self.set.voters.iter().filter(|(store, _)| !self.present.contains_key(store));
+        absent.map(|(_, id)| id.clone()).collect()
+    }
+
+    /// Returns why the present voters cannot elect a leader.
+    pub fn obstacle(&self) -> Option<String> {
+        (self.present.len() < self.set.majority() || self.sources().is_empty()).then(|| {
+            let absent: Vec<_> = self.absent().iter().map(|id| format!("\"{id}\"")).collect();
+            format!(
+                "the {} voting stores have no majority without {}",
+                self.set.voters.len(),
+                absent.join(" and ")
+            )
+        })
+    }
+}
+
+/// What the leader observes of the stores.
+#[derive(Debug, Default)]
+pub(super) struct Observed {
+    /// Those that respond and accept writes.
+    pub usable: BTreeSet<Uuid>,
+    /// The joining stores that have received all earlier writes.
+    pub filled: Stores,
+    /// The voters that the user is taking out of service.
+    pub leaving: BTreeSet<Uuid>,
+}
+
+/// A leader's state of the in-sync set.
+#[derive(Debug, Clone)]
+pub(super) struct Roster {
+    pub term: Term,
+    /// The last set that was proposed.
+    pub set: InSyncSet,
+    /// The members of the last committed set and of every later proposal, any of which a successor
+    /// may find to be the newest.
+    pub in_sync: Stores,
+    /// Stores that get every new write while they receive the earlier ones.
+    pub joining: Stores,
+    /// etcd and all of its members have `set`.
+    pub is_committed: bool,
+    /// A set of this term has been committed, or the volume never had one.
+    pub is_established: bool,
+}
+
+fn members_of(set: &InSyncSet) -> Stores {
+    let mut members = set.voters.clone();
+    members.retain(|store, _| set.members.contains(store));
+    members
+}
+
+impl Roster {
+    pub fn new(term: Term, inherited: Option<&InSyncSet>) -> Self {
+        let set =
+            InSyncSet { epoch: term.epoch, version: 0, ..inherited.cloned().unwrap_or_default() };
+        let mut roster = Self {
+            term,
+            in_sync: members_of(&set),
+            set,
+            joining: Stores::new(),
+            is_committed: inherited.is_none(),
+            is_established: inherited.is_none(),
+        };
+        roster.note_stream();
+        roster
+    }
+
+    fn note_stream(&mut self) {
+        let streams = &mut self.set.streams;
+        let own = self.term.session.stream();
+        if self.set.voters.is_empty() {
+            streams.clear();
+        } else if !streams.contains(&own) {
+            streams.push(own);
+            streams.drain(..streams.len().saturating_sub(MAX_STREAMS));
+        }
+    }
+
+    /// Returns the stores that must have a write before it is acknowledged.
+    pub fn awaited(&self) -> impl Iterator<Item = (&Uuid, &BackendId)> {
+        self.in_sync.iter().chain(&self.joining)
+    }
+
+    pub fn may_acknowledge(&self, holds: impl Fn(&Uuid, &BackendId) -> bool) -> bool {
+        self.is_established && self.awaited().all(|(store, id)| holds(store, id))
+    }
+
+    /// Returns the largest set for `voters`, unless it would be no majority.
+    fn set_for(&self, voters: Stores, seen: &Observed) -> Option<InSyncSet> {
+        let is_member = |store: &Uuid| {
+            seen.usable.contains(store)
+                && (self.in_sync.contains_key(store) || seen.filled.contains_key(store))
+        };
+        let members = voters.keys().copied().filter(is_member).collect();
+        Some(InSyncSet { voters, members, ..self.set.clone() })
+            .filter(|set| set.members.len() >= set.majority())
+    }
+
+    /// Adds or removes one voter, so that the old and the new majorities intersect.
+    fn with_other_voters(&self, seen: &Observed) -> Option<InSyncSet> {
+        let voters = &self.set.voters;
+        if voters.is_empty() {
+            return self
+                .set_for(seen.filled.clone(), seen)
+                .filter(|set| set.members.len() >= MIN_VOTERS);
+        }
+        let mut new = seen.filled.iter().filter(|(store, _)| !voters.contains_key(store));
+        for (store, id) in voters {
+            let mut rest = voters.clone();
+            rest.remove(store);
+            // A wiped store stays a voter until its replacement is filled.
+            if (seen.leaving.contains(store) || new.clone().any(|(_, other)| other == id))
+                && let Some(set) = self.set_for(rest, seen)
+            {
+                return Some(set);
+            }
+        }
+        let (store, id) = new.find(|(_, id)| voters.values().all(|taken| taken != *id))?;
+        let mut more = voters.clone();
+        more.insert(*store, id.clone());
+        self.set_for(more, seen)
+    }
+
+    /// Returns the set to write to etcd and then to all of its members, if any.
+    pub fn propose(&mut self, seen: &Observed) -> Option<InSyncSet> {
+        let changed = self.is_committed.then(|| self.with_other_voters(seen)).flatten();
+        let next = changed.or_else(|| self.set_for(self.set.voters.clone(), seen))?;
+        if next == self.set && self.is_committed {
+            return None;
+        }
+        self.set = InSyncSet { version: next.version + 1, ..next };
+        self.note_stream();
+        self.in_sync.extend(members_of(&self.set));
+        self.joining.retain(|store, _| !self.in_sync.contains_key(store));
+        self.is_committed = false;
+        Some(self.set.clone())
+    }
+
+    /// Notes that the last proposal has been written everywhere.
+    pub fn commit(&mut self) {
+        self.in_sync = members_of(&self.set);
+        self.is_committed = true;
+        self.is_established = true;
+    }
+}

@@ -1,0 +1,94 @@
+//! Takes over the backends for an elected node: a majority of the voters, or without voters all.
+
+use std::time::Duration;
+
+use crate::backends::BackendSpec;
+use crate::metadata::Namespace;
+use crate::replication::voting::{Ballot, Election};
+use crate::replication::{BackendNote, Ownership, Registry, Survey, Tombstone};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed};
+
+/// Fails unless all writable backends were surveyed, or with `force` at least one backend. The
+/// previous leader may have acknowledged writes on any of them.
+pub(crate) fn require_backends<'s>(
+    survey: &Survey,
+    specs: impl IntoIterator<Item = &'s BackendSpec>,
+    force: bool,
+) -> Result<()> {
+    let is_missing = |spec: &&BackendSpec| survey.backends.iter().all(|one| one.id != spec.id);
+    match specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing) {
+        Some(spec) if !force || survey.backends.is_empty() => {
+            Err(Error::new(ErrorCode::Degraded, format!("backend \"{}\" is unreachable", spec.id)))
+        }
+        _ if !survey.backends.is_empty()
+            && survey.backends.iter().all(|one| one.heads.tombstone.is_some()) =>
+        {
+            Err(failed(Tombstone::ONLY_REMOVED))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Fails unless a leader could take over on the surveyed backends. Returns the election if voters
+/// decide that.
+pub(super) fn require_quorum(
+    ballot: &Ballot,
+    survey: &Survey,
+    specs: &[BackendSpec],
+    force: bool,
+) -> Result<Option<Election>> {
+    if let Some(election) = ballot.election() {
+        match election.obstacle() {
+            None => return Ok(Some(election)),
+            Some(cause) if !force => return Err(Error::new(ErrorCode::Degraded, cause)),
+            Some(_) => {}
+        }
+    }
+    require_backends(survey, specs, force).map(|()| None)
+}
+
+/// Fences the previous leader. Afterwards `survey` has the final state of the fenced backends.
+pub(crate) fn seize(
+    survey: &mut Survey,
+    registry: &Registry,
+    ownership: &Ownership,
+    specs: &[BackendSpec],
+    force: bool,
+    deadline: Duration,
+) -> Result<Option<Election>> {
+    let term = *registry.term().get().ok_or_else(|| failed("this node has not been elected"))?;
+    let ballot = Ballot::fence(survey, &registry.voting, term);
+    if ballot.highest_epoch > term.epoch {
+        return Err(busy("another node has been elected since"));
+    }
+    let rejects_writes = |spec: &&BackendSpec| {
+        let found = survey.backends.iter().find(|one| one.id == spec.id);
+        !spec.is_read_only() && found.is_some_and(|one| one.backend.capabilities().read_only)
+    };
+    let election = require_quorum(&ballot, survey, specs, force)?;
+    if let Some(election) = &election {
+        survey.backends.retain(|one| election.present.values().any(|id| *id == one.id));
+    } else if let Some(spec) = specs.iter().find(rejects_writes).filter(|_| !force) {
+        return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
+    }
+    survey.seize(ownership, deadline).map_err(busy)?;
+    let ballot = ballot.begin(survey, &registry.voting, term);
+    require_quorum(&ballot, survey, specs, force && election.is_none())
+}
+
+/// Notes that the backends outside an election are merely behind. Their replicas stay trusted
+/// unless they were wiped, and garbage collection does not wait for them.
+pub(crate) fn note_unsurveyed(
+    namespace: &Namespace,
+    specs: &[BackendSpec],
+    election: &Election,
+) -> Result<()> {
+    for spec in specs.iter().filter(|spec| election.present.values().all(|id| *id != spec.id)) {
+        let marker =
+            election.set.voters.iter().find(|(_, id)| **id == spec.id).map(|(store, _)| *store);
+        BackendNote { marker, ..BackendNote::default() }
+            .store(namespace, &spec.id)
+            .map_err(failed)?;
+    }
+    Ok(())
+}
