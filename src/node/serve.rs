@@ -109,6 +109,12 @@ pub fn serve(
     runtime()?.block_on(listen(options, app, ready, end))
 }
 
+/// Returns the routes of a store, for a server that admits only trusted clients.
+pub(crate) fn store_routes(backend: Arc<dyn Backend>) -> Result<Router, BackendError> {
+    let node = Node::new(backend)?;
+    Ok(Authenticator::for_store(node.store, None, true).protect(router(node)))
+}
+
 /// Serves a gateway until `keep_running`, which is polled periodically, returns false.
 ///
 /// # Errors

@@ -16,6 +16,7 @@ use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::peer::members::node_of;
 use crate::backends::vote::InSyncSet;
 use crate::backends::{
     Backend, BackendError, BackendSpec, Condition, ErrorKind, copy_indexes, wrap,
@@ -358,7 +359,11 @@ impl Startup<'_> {
             (records()?, Duration::from_secs(config.replication.call_deadline_s));
         let (indexes, keys) = (self.index_folder(), KeyStore::of_volume(self.dir));
         let is_deferred = |spec: &BackendSpec| {
-            self.options.node.as_ref().is_some_and(|node| node.deferred.contains(&spec.id))
+            self.options.node.as_ref().is_some_and(|node| {
+                // The first session begins before the node has registered with its peers.
+                node.deferred.contains(&spec.id)
+                    || (node.handover.is_none() && node_of(&spec.url).is_some())
+            })
         };
         let attach = |spec: &BackendSpec| {
             let record = known.get(&spec.id).cloned().unwrap_or_default();

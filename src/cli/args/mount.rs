@@ -61,6 +61,10 @@ pub(crate) struct Mount {
     /// (only reads) [default: worker].
     #[arg(long, value_name = "ROLE", help_heading = SHARING, requires = "cluster")]
     pub role: Option<ClusterRole>,
+    /// Keep a full copy of the volume in this directory, and serve it to the other nodes. With three
+    /// such nodes, any one may fail.
+    #[arg(long, value_name = "DIR", help_heading = SHARING)]
+    pub store: Option<PathBuf>,
     /// Fail if the volume does not exist, unless -o create is given (used by mount.cairn).
     #[arg(long, hide = true)]
     pub must_exist: bool,

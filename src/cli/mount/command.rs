@@ -16,8 +16,11 @@ use serde::Serialize;
 use super::choice::Choice;
 use super::options::Options;
 use super::sharing::{prepare_shared, sharing_of};
-use super::warnings::{warn_if_not_empty, warn_of_shared_devices, warn_of_unmet_policy};
+use super::warnings::{
+    warn_if_not_empty, warn_of_shared_devices, warn_of_too_few_stores, warn_of_unmet_policy,
+};
 use crate::admin::backend::membership::add_to_unmounted;
+use crate::backends::BackendSpec;
 use crate::backends::encryption::passphrase::BACKEND_VARIABLE;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, mounts};
@@ -122,7 +125,11 @@ fn mount_with_options(
         warn_if_not_empty(&mountpoint, &dir);
     }
     if !request.foreground {
-        spawn(&dir, &mountpoint, request, level, format)?;
+        let store = match &sharing {
+            Sharing::Cluster(cluster) => cluster.store.as_ref().and_then(BackendSpec::path),
+            _ => None,
+        };
+        spawn(&dir, &mountpoint, store.as_deref(), request, level, format)?;
         if !mode.read_only {
             choice.remember_at(&mountpoint);
         }
@@ -138,7 +145,9 @@ fn mount_with_options(
         if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
             warn_of_shared_devices(&dir);
         }
-        if !mode.read_only && !request.quiet {
+        if store.is_some() && !request.quiet {
+            warn_of_too_few_stores(&dir, output);
+        } else if !mode.read_only && !request.quiet {
             warn_of_unmet_policy(&dir, output);
         }
         return Ok(());
@@ -300,9 +309,9 @@ fn prepare(
     } else if !exists {
         check_folder(dir)?;
     }
-    let prepare_own = |local| prepare_volume(dir, request, local, start);
+    let prepare_own = |backends: &[String], local| prepare_volume(dir, backends, local, start);
     match sharing {
-        Sharing::None => prepare_own(change)?,
+        Sharing::None => prepare_own(&request.backends, change)?,
         _ => prepare_shared(dir, (request, options), (sharing, start), prepare_own)?,
     }
     if exists && change != LocalChange::default() {
@@ -316,23 +325,23 @@ fn prepare(
 /// Creates a volume with the local store `local`, or adds the new backends to an existing one.
 fn prepare_volume(
     dir: &Path,
-    request: &Mount,
+    backends: &[String],
     local: LocalChange,
     start: &StartOptions,
 ) -> Result<()> {
-    warn_of_plaintext(dir, &request.backends)?;
+    warn_of_plaintext(dir, backends)?;
     if !Identity::exists(dir) {
-        let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
-        crate::cli::volume::recover::warn_of_existing(dir, &request.backends, true)?;
-        ensure_keys(dir, &request.backends)?;
+        let options = create_options(backends, "", "unixfs-v1-2025", local)?;
+        crate::cli::volume::recover::warn_of_existing(dir, backends, true)?;
+        ensure_keys(dir, backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
     }
     let config = Settings::load(dir).map_err(usage)?;
     let mut new = Vec::new();
-    for url in &request.backends {
-        let spec = crate::backends::BackendSpec::parse(url, &[]).map_err(usage)?;
+    for url in backends {
+        let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
         match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
             Some(known) if known.url == spec.url || known.unpinned().url == spec.url => {}
             Some(known) => (start.notify)(&format!(
@@ -375,6 +384,7 @@ pub(crate) fn program_path() -> std::io::Result<PathBuf> {
 fn spawn(
     dir: &Path,
     mountpoint: &Path,
+    store: Option<&Path>,
     request: &Mount,
     level: Option<&str>,
     format: Option<LogFormat>,
@@ -405,6 +415,10 @@ fn spawn(
         .args(sharing.into_iter().filter_map(|(flag, value)| Some(format!("{flag}={}", value?))));
     for option in &request.options {
         command.arg("-o").arg(option);
+    }
+    if let Some(store) = store {
+        // The path is absolute, because the daemon has another working directory.
+        command.arg("--store").arg(store);
     }
     if let Some(address) = request.http.http {
         command.arg("--http").arg(address.to_string());

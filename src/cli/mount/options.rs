@@ -45,6 +45,7 @@ pub(crate) struct Options {
     pub follow: Option<String>,
     pub cluster: Option<String>,
     pub role: Option<ClusterRole>,
+    pub store: Option<PathBuf>,
 }
 
 /// Splits a list at the commas that are not between double quotes.
@@ -92,6 +93,7 @@ impl Options {
             ("volume", Some(dir)) => self.volume = Some(dir.into()),
             ("follow", Some(url)) => self.follow = Some(url.trim_matches('"').to_owned()),
             ("cluster", Some(url)) => self.cluster = Some(url.trim_matches('"').to_owned()),
+            ("store", Some(dir)) => self.store = Some(dir.trim_matches('"').into()),
             ("role", Some(role)) => self.role = Some(role.parse().map_err(usage)?),
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
@@ -117,7 +119,7 @@ impl Options {
             _ if is_ignored(key) => {}
             _ => {
                 return Err(usage(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, store=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
                 )));
             }
         }

@@ -9,6 +9,7 @@ use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::protocol::request::{Message, decode};
 use crate::protocol::socket::send;
+use crate::replication::voting::MIN_VOTERS;
 use crate::types::{BackendId, Suggestion, counted};
 use crate::volume::mountpoint::transition::Transition;
 
@@ -82,6 +83,18 @@ pub(super) fn warn_of_unmet_policy(dir: &Path, output: &Output) {
             counted(copies, "copy", "copies"),
             Suggestion::cairn("backend add URL").on(dir),
             Suggestion::cairn("policy set").arg(policy).on(dir)
+        ));
+    }
+}
+
+/// Tells how many more nodes with a store a cluster needs for a failover.
+pub(super) fn warn_of_too_few_stores(dir: &Path, output: &Output) {
+    let Ok(settings) = Settings::load(dir) else { return };
+    let stores = settings.backends.iter().filter(|spec| spec.is_storage_node()).count();
+    if stores < MIN_VOTERS {
+        output.note(&format!(
+            "a failover needs {MIN_VOTERS} stores; mount {} with --store",
+            counted((MIN_VOTERS - stores) as u64, "more machine", "more machines")
         ));
     }
 }

@@ -40,15 +40,16 @@ pub(crate) enum ClusterVerb {
         /// The node to promote [default: this one].
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
-        /// Lead although a backend is unreachable. Writes that only it has become a conflict when it
-        /// returns.
+        /// Lead although a backend, or most of the voting stores, are unreachable. Writes that only
+        /// they have become a conflict when they return.
         #[arg(long)]
         force: bool,
     },
     /// Remove a node from the cluster.
     ///
     /// A leader hands over to another node first. The node's mount stays, as a read-only follower of
-    /// the backends. A node that is down is only removed from the list.
+    /// the backends. A node that is down is only removed from the list. Its --store is removed
+    /// from the volume.
     #[command(
         after_help = "Examples:\n  cairn cluster leave /srv/data\n  cairn cluster leave /srv/data --node old-server"
     )]
@@ -90,7 +91,12 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
         }
         ClusterVerb::Leave { target, node } => {
             let left = open(target)?.call(&LeaveCluster { node }, output)?;
-            let rest = if left.is_mounted { " Its mount is now a read-only follower." } else { "" };
+            let rest = match (left.had_store, left.is_mounted) {
+                (true, true) => " Its store is no longer used; unmount the node.",
+                (true, false) => " Its store is no longer used.",
+                (false, true) => " Its mount is now a read-only follower.",
+                (false, false) => "",
+            };
             let text = format!("Node \"{}\" has left the cluster.{rest}", printable(&left.node));
             output.sentence(&left, &text);
             Ok(())
@@ -108,7 +114,11 @@ fn first_problem(status: &ClusterStatus) -> Option<String> {
     let unable = status.nodes.iter().find_map(|node| {
         Some(printable(&format!("node \"{}\" cannot lead: {}", node.id, node.obstacle.as_ref()?)))
     });
-    status.etcd_error.clone().or(leaderless).or(unhealthy).or(unable)
+    let store = status
+        .stores
+        .iter()
+        .find_map(|store| Some(printable(&format!("store {}", store.remark()?))));
+    status.etcd_error.clone().or(leaderless).or(unhealthy).or(store).or(unable)
 }
 
 fn describe(status: &ClusterStatus) -> Vec<String> {
@@ -126,6 +136,7 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
     lines.extend(
         status.etcd_error.iter().map(|error| format!("This node holds no lease: {error}.")),
     );
+    lines.extend(status.stores_sentence().map(|text| printable(&text)));
     lines.extend(status.failover_sentence().map(|text| printable(&text)));
     let mut table =
         Table::new(&["NODE", "ROLE", "STATE", "HEALTH", "LAG", "EPOCH", "ADDRESS", "CAN LEAD"])

@@ -9,6 +9,7 @@ use super::directory::{Successor, View};
 use super::node::Node;
 use super::peer::client::Peer;
 use super::peer::messages::{PeerRequest, Reply};
+use super::stores;
 use crate::protocol::operations::status::cluster::{
     ClusterNode, ClusterRole, ClusterStatus, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
 };
@@ -39,7 +40,7 @@ impl Node {
         let view = self.view();
         let mut roles = view.nodes.clone();
         roles.insert(self.id.clone(), self.options.role);
-        let nodes =
+        let mut nodes =
             self.bridge.block_on(join_all(roles.iter().map(|(id, role)| self.describe(id, *role))));
         let has_lease = self.valid_lease().is_some();
         let is_leader = |node: &&ClusterNode| match node.state {
@@ -47,10 +48,19 @@ impl Node {
             NodeState::Unreachable => has_lease && view.is_led_by(&node.id),
             _ => false,
         };
+        let leader = nodes.iter().find(is_leader).map(|node| node.id.clone());
+        let mut stores = Vec::new();
+        for node in &mut nodes {
+            let seen = std::mem::take(&mut node.stores);
+            if node.state == NodeState::Leader || (node.id == self.id && stores.is_empty()) {
+                stores = seen;
+            }
+        }
         ClusterStatus {
+            stores,
             name: self.options.url.name.clone(),
             node: self.id.clone(),
-            leader: nodes.iter().find(is_leader).map(|node| node.id.clone()),
+            leader,
             epoch: view.epoch,
             etcd_error: self.lease_error.lock().clone().filter(|_| !has_lease),
             nodes,
@@ -146,6 +156,7 @@ impl Node {
 
     pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left> {
         let (_, id) = self.resolve(request.node)?;
+        let had_store = stores::remove(self, &id)?;
         let peer = self.peer(&id);
         if let Some(peer) = &peer {
             self.bridge.block_on(peer.call::<()>(&PeerRequest::Leave, LEAVE_TIMEOUT))?;
@@ -154,6 +165,6 @@ impl Node {
             return Err(busy(format!("node \"{id}\" has joined again")));
         }
         self.bridge.block_on(self.refresh())?;
-        Ok(Left { node: id, is_mounted: peer.is_some() })
+        Ok(Left { node: id, is_mounted: peer.is_some(), had_store })
     }
 }

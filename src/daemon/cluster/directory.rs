@@ -9,12 +9,14 @@
 //! | `members/ID` | [`Member`] | with the node's lease |
 //! | `leader` | [`Leader`] | with the node's lease |
 //! | `successor` | [`Successor`] | with a lease of its own |
+//! | `guests/DIGEST` | true while a new node with that token loads the volume | with a lease of its own |
 //! | `founder` | true while a node creates the volume | with a lease of its own |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use reqwest::header::HeaderValue;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,6 +24,7 @@ use serde_json::json;
 use super::etcd::{Change, Entry, Etcd};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
+use crate::backends::peer::members::Endpoint;
 use crate::backends::vote::InSyncSet;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::replication::BackendList;
@@ -73,6 +76,19 @@ pub(super) struct Member {
     pub token_digest: String,
     /// The conflict that it has uploaded last. A change makes the leader look for it.
     pub conflict: Option<String>,
+    /// Its peer server also serves a store.
+    #[serde(default)]
+    pub has_store: bool,
+}
+
+impl Member {
+    pub fn endpoint(&self, authorization: &HeaderValue) -> Endpoint {
+        Endpoint {
+            address: self.address,
+            certificate: self.certificate.clone(),
+            authorization: authorization.clone(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,6 +141,10 @@ impl View {
             ("members", id) => self.members.extend(parse(entry).map(|one| (id.to_owned(), one))),
             _ => {}
         }
+    }
+
+    pub fn has_guest(&self, digest: &str) -> bool {
+        self.versions.contains_key(&format!("guests/{digest}"))
     }
 
     pub fn is_led_by(&self, node: &str) -> bool {
@@ -192,6 +212,15 @@ impl Directory {
         let expected = ["volume", "founder"].map(|name| self.unchanged(view, name));
         let put = Change::Put(self.key("founder"), json!(true), lease);
         Ok(self.etcd.transact(&expected, &[put]).await?.map(|_| lease))
+    }
+
+    /// Admits a token to the nodes' stores for as long as `lease` lasts.
+    pub async fn add_guest(&self, digest: &str, lease: i64) -> Result<(), EtcdError> {
+        let key = self.key(&format!("guests/{digest}"));
+        self.etcd
+            .transact(&[(key.clone(), 0)], &[Change::Put(key, json!(true), lease)])
+            .await
+            .map(drop)
     }
 
     pub async fn set_member(

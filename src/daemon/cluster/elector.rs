@@ -16,6 +16,7 @@ use super::node::{Node, Term};
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
 use super::settings::{SettingsExchange, announce};
+use super::stores;
 use super::workers::Workers;
 use crate::admin::conflict::keep_mine;
 use crate::admin::status::summary::Diagnosis;
@@ -434,9 +435,14 @@ impl Elector {
                 write_obstacle(&volume).or_else(|| volume.registry.voting.obstacle())
             }
             _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
-            _ => volume.failover_obstacle(None),
+            _ => volume.failover_obstacle(
+                node.leader_name()
+                    .and_then(|leader| stores::backend_of(&node.view(), &leader))
+                    .as_ref(),
+            ),
         };
         Ok(ClusterNode {
+            stores: stores::describe(&volume),
             can_lead: Some(is_electable && obstacle.is_none()),
             obstacle,
             id: node.id.clone(),

@@ -7,7 +7,9 @@ use super::directory::{Directory, FOUNDER_LEASE, VolumeRecord};
 use super::etcd_members::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
+use super::store_access::as_guest;
 use crate::backends::BackendSpec;
+use crate::backends::peer::members::{Route, node_of, set_route, url_of};
 use crate::config::{Config, LocalChange, Settings};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown};
@@ -44,8 +46,8 @@ pub(crate) struct Joining<'j> {
 
 impl Joining<'_> {
     /// Creates the folder from the cluster's volume, or checks that it holds that volume. For the
-    /// cluster's first node, calls `prepare_volume` and registers the result.
-    pub fn prepare(&self, prepare_volume: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// cluster's first node, calls `prepare_volume` with the backends and registers the result.
+    pub fn prepare(&self, prepare_volume: impl FnOnce(&[String]) -> Result<()>) -> Result<()> {
         let dir = self.dir;
         let name = &self.options.url.name;
         let directory = Directory::new(&self.options.url).map_err(usage)?;
@@ -72,12 +74,22 @@ impl Joining<'_> {
                 return set_credentials(dir, self.backends);
             }
             if self.options.role == ClusterRole::Leecher
-                || (self.backends.is_empty() && !Identity::exists(dir))
+                || (self.backends.is_empty()
+                    && self.options.store.is_none()
+                    && !Identity::exists(dir))
             {
                 return Err(usage(format!(
                     "etcd has no cluster \"{name}\"\n\
-                 hint: check the name, or start the cluster on a master with its --backend URLs"
+                 hint: check the name, or start the cluster on a master with its --backend URLs or --store"
                 )));
+            }
+            if self.options.store.is_some() && !view.nodes.is_empty() && !Identity::exists(dir) {
+                return Err(busy(format!(
+                    "cluster \"{name}\" has nodes, but no leader has registered its volume"
+                ))
+                .with_hint(
+                    "mount again once `cairn cluster status` shows a leader on one of them",
+                ));
             }
             if let Some(lease) = bridge.block_on(directory.reserve_founding(&view))? {
                 break (view, lease);
@@ -88,9 +100,15 @@ impl Joining<'_> {
                 )));
             }
         };
+        let node = self.options.node_name()?;
+        let mut backends = self.backends.to_vec();
+        if let Some(store) = &self.options.store {
+            set_route(&node, Some(Route::Direct(store.url.clone())));
+            backends.push(url_of(&node));
+        }
         let found = || {
             self.refuse_second_volume()?;
-            prepare_volume()?;
+            prepare_volume(&backends)?;
             let volume = self.publish()?;
             if bridge.block_on(directory.set_volume(&view, &volume))? {
                 return Ok(());
@@ -98,6 +116,7 @@ impl Joining<'_> {
             check_volume(&bridge.block_on(directory.read())?, name, volume.id)
         };
         let result = found();
+        set_route(&node, None);
         if let Err(error) = bridge.block_on(directory.etcd.revoke(reservation)) {
             tracing::debug!(%error, "cannot end the reservation; it will expire");
         }
@@ -129,7 +148,9 @@ impl Joining<'_> {
             BackendSpec::parse(url, &[])
                 .is_ok_and(|spec| key_files(&spec).is_ok_and(|files| !files.is_empty()))
         };
-        let plain = existing_volumes(self.backends)?.pop().map(|(url, _)| url);
+        let store = self.options.store.iter().map(|store| store.url.clone());
+        let urls: Vec<_> = self.backends.iter().cloned().chain(store).collect();
+        let plain = existing_volumes(&urls)?.pop().map(|(url, _)| url);
         let Some(url) = plain.as_ref().or_else(|| self.backends.iter().find(is_encrypted)) else {
             return Ok(());
         };
@@ -163,6 +184,19 @@ impl Joining<'_> {
 
     /// Creates a follower's folder from the first of the volume's backends that works.
     fn load(&self, volume: &VolumeRecord) -> Result<()> {
+        let create = |from| {
+            create_follower(
+                self.dir,
+                &RecoverOptions { from, volume_id: Some(volume.id), local: self.local },
+                self.ask,
+            )
+        };
+        let stores: Vec<_> = listed_backends(&volume.list.backends)
+            .filter(|spec| node_of(&spec.url).is_some())
+            .collect();
+        if !stores.is_empty() {
+            return as_guest(&self.options.url, &stores, |store| create(store.url.clone()));
+        }
         let mut urls = self.backends.to_vec();
         let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
         for spec in listed_backends(&volume.list.backends) {
@@ -172,8 +206,7 @@ impl Joining<'_> {
         }
         let mut first_failure = None;
         for from in urls {
-            let options = RecoverOptions { from, volume_id: Some(volume.id), local: self.local };
-            match create_follower(self.dir, &options, self.ask) {
+            match create(from) {
                 Ok(()) => return Ok(()),
                 Err(failure) => first_failure = first_failure.or(Some(failure)),
             }

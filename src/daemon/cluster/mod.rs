@@ -20,5 +20,7 @@ pub(super) mod node;
 mod peer;
 pub(super) mod service;
 pub(super) mod settings;
+mod store_access;
+mod stores;
 pub(crate) mod url;
 mod workers;

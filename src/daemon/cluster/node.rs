@@ -6,21 +6,21 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use reqwest::header::HeaderValue;
 use tokio::sync::watch;
 
 use super::directory::{Directory, Member, View};
 use super::etcd_members::EtcdError;
 use super::peer::client::Peer;
+use super::store_access::StoreAccess;
 use super::url::{ClusterUrl, check_name};
-use crate::backends::http_client;
+use crate::backends::BackendSpec;
 use crate::node::auth::credentials::{digests_match, token_digest};
 use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
 use crate::replication::{Checkpointer, Host};
 use crate::runtime::{Bridge, Shutdown};
 use crate::telemetry::metrics;
+use crate::types::VolumeId;
 use crate::types::error::{Error, Result, busy, failed, usage};
-use crate::types::{Secret, VolumeId};
 use crate::volume::Volume;
 
 /// The cluster that a mount joins.
@@ -28,6 +28,16 @@ use crate::volume::Volume;
 pub(crate) struct ClusterOptions {
     pub url: ClusterUrl,
     pub role: ClusterRole,
+    /// The directory that this node serves as a store.
+    pub store: Option<BackendSpec>,
+}
+
+impl ClusterOptions {
+    pub(super) fn node_name(&self) -> Result<String> {
+        let name =
+            self.url.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
+        name.map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,8 +71,7 @@ pub(crate) struct Node {
     /// A runtime apart from the volume's, so that uploads cannot delay the lease.
     pub(super) bridge: Bridge,
     pub(super) directory: Directory,
-    pub(super) token_digest: String,
-    authorization: HeaderValue,
+    pub(super) access: StoreAccess,
     /// This node's own peer server, once it listens.
     own: OnceLock<Arc<Peer>>,
     peers: Mutex<BTreeMap<String, Arc<Peer>>>,
@@ -81,19 +90,12 @@ pub(crate) struct Node {
 
 impl Node {
     pub(super) fn new(options: ClusterOptions, volume: VolumeId) -> Result<Self> {
-        let id =
-            options.url.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
-        let mut random = [0; 32];
-        getrandom::fill(&mut random).map_err(failed)?;
-        let token = Secret::new(cid::multibase::Base::Base16Lower.encode(random));
         Ok(Self {
-            id: id
-                .map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))?,
+            id: options.node_name()?,
             volume,
             bridge: Bridge::start(2).map_err(failed)?,
             directory: Directory::new(&options.url).map_err(usage)?,
-            token_digest: token_digest(token.expose()),
-            authorization: http_client::authorization(&token).map_err(failed)?,
+            access: StoreAccess::new()?,
             own: OnceLock::new(),
             peers: Mutex::default(),
             view: watch::Sender::default(),
@@ -109,7 +111,8 @@ impl Node {
     }
 
     pub(super) fn set_own(&self, member: &Member) -> Result<()> {
-        let peer = Peer::new(&self.id, member, &self.authorization).map_err(failed)?;
+        let peer = Peer::new(&self.id, member, &self.access.authorization).map_err(failed)?;
+        self.access.add_route(&self.id, member);
         self.own.get_or_init(|| Arc::new(peer));
         Ok(())
     }
@@ -135,7 +138,7 @@ impl Node {
                 let known =
                     peers.get(id).filter(|old| old.member.certificate == member.certificate);
                 let peer = known.cloned().or_else(|| {
-                    let peer = Peer::new(id, member, &self.authorization);
+                    let peer = Peer::new(id, member, &self.access.authorization);
                     peer.inspect_err(|error| tracing::warn!(%error, node = id, "invalid member"))
                         .map(Arc::new)
                         .ok()
@@ -143,6 +146,7 @@ impl Node {
                 Some((id.clone(), peer?))
             };
             *peers = view.members.iter().filter_map(connect).collect();
+            self.access.update(&view, &self.id);
             self.view.send_replace(Arc::clone(&view));
         }
         Ok(view)
@@ -168,7 +172,7 @@ impl Node {
     pub(super) fn is_member(&self, token: &str) -> bool {
         let (digest, view) = (token_digest(token), self.view());
         let known = view.members.values().map(|member| &member.token_digest);
-        known.chain([&self.token_digest]).any(|known| digests_match(known, &digest))
+        known.chain([&self.access.token_digest]).any(|known| digests_match(known, &digest))
     }
 
     /// Returns the lease, unless it may have expired.

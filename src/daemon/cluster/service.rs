@@ -10,10 +10,11 @@ use super::directory::Member;
 use super::elector::Elector;
 use super::join::NODE_FOLDER;
 use super::node::{ClusterOptions, Node};
-use super::peer::messages::SERVER_NAME;
 use super::peer::server::router;
+use super::stores;
 use super::url::ClusterUrl;
 use super::workers::Workers;
+use crate::backends::peer::members::SERVER_NAME;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
 use crate::node::{Serve, serve_routes};
@@ -62,7 +63,9 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
         .and_then(|()| replace_file(&files.1, made.signing_key.serialize_pem().as_bytes(), 0o600))
         .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
     let options = Serve { listen, tls: Some(files), tokens: None, insecure: false };
-    let (app, (sender, receiver)) = (router(Arc::clone(elector)), sync_channel(1));
+    let store = node.options.store.as_ref().map(stores::serve).transpose()?;
+    let app = router(Arc::clone(elector), store);
+    let (sender, receiver) = sync_channel(1);
     let serve = move || {
         let report = |result| sender.send(result).unwrap_or_default();
         if let Err(error) =
@@ -96,8 +99,9 @@ impl ClusterService {
                 role: options.role,
                 address,
                 certificate,
-                token_digest: node.token_digest.clone(),
+                token_digest: node.access.token_digest.clone(),
                 conflict: None,
+                has_store: options.store.is_some(),
             })?;
             let registered = node.bridge.block_on(node.register());
             node.note_lease_result(&registered);
@@ -113,6 +117,7 @@ impl ClusterService {
         volume.registry.voting.learn(node.view().in_sync.as_ref());
         volume.registry.set_peers(Workers::new(&node));
         node.keep_lease();
+        volume.open_node_stores();
         state.node.get_or_init(|| node);
         Ok(service)
     }
@@ -133,6 +138,25 @@ impl ClusterService {
         Worker::new(name).run(run).map_err(failed)
     }
 
+    /// Adds this node's store to the volume: now if there is a leader, and otherwise once there is.
+    fn enlist_store(&self) -> Result<()> {
+        let node = Arc::clone(&self.elector.node);
+        let attempt = |node: &Node| {
+            node.leader().is_some() && stores::enlist(node).inspect_err(|error| tracing::warn!(%error, "cannot add this node's store to the volume; retrying")).is_ok()
+        };
+        if node.options.store.is_none() {
+            return Ok(());
+        }
+        if attempt(&node) {
+            if let Err(error) = self.elector.state.volume()?.catch_up() {
+                tracing::debug!(%error, "the new backend is not visible on this node yet");
+            }
+            return Ok(());
+        }
+        let retry = move || while !node.stop.wait(PEER_INTERVAL) && !attempt(&node) {};
+        Worker::new("cairn-enlist").run(retry).map_err(failed)
+    }
+
     /// Starts to take part in elections, and waits briefly for a leader. Returns a description of
     /// the result for the user.
     pub fn start_elections(&self) -> Result<String> {
@@ -148,7 +172,9 @@ impl ClusterService {
             Ok(())
         })?;
         Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
-        let (start, role) = (Instant::now(), node.options.role);
+        self.enlist_store()?;
+        let start = Instant::now();
+        let role = node.options.role;
         let outcome = loop {
             let leader = node.leader_name().filter(|leader| *leader != node.id);
             let obstacle = node.lease_error.lock().clone().or_else(|| self.elector.problem());
@@ -156,12 +182,10 @@ impl ClusterService {
             match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
                 (NodeState::Leader, ..) => break "is the leader".to_owned(),
                 (NodeState::Follower, Some(leader), _) => {
-                    let obstacle = self
-                        .elector
-                        .state
-                        .volume()?
-                        .policy_obstacle()
-                        .filter(|_| role != ClusterRole::Leecher);
+                    let obstacle =
+                        self.elector.state.volume()?.policy_obstacle().filter(|_| {
+                            role != ClusterRole::Leecher && node.options.store.is_none()
+                        });
                     let warning = obstacle.map(|cause| format!(". It cannot take over: {cause}"));
                     break format!(
                         "follows node \"{leader}\", and is read-only while it does{}",

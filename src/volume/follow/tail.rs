@@ -4,17 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::settings::{adopt_settings, listed_backends};
+use crate::backends::peer::members::node_of;
 use crate::backends::{BackendError, BackendSpec, ErrorKind};
 use crate::config::Config;
 use crate::metadata::BackendRecord;
+use crate::replication::voting::Ballot;
 use crate::replication::{
-    BackendList, Head, Poll, ReplicationError, Scope, Tombstone, TreeReader, Watermark,
+    BackendList, Head, Poll, ReplicationError, Scope, Survey, Tombstone, TreeReader, Watermark,
 };
-use crate::runtime::Worker;
+use crate::runtime::{Worker, in_parallel};
 use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, counted};
 use crate::volume::handle::Volume;
-use crate::volume::startup::Intent;
+use crate::volume::startup::{Intent, SURVEY_DEADLINE};
 
 impl Volume {
     /// Prepares a follower's new session. With [`Intent::Follow`], also tries to update its tree.
@@ -117,6 +119,22 @@ impl Volume {
             }
         }
         Ok(())
+    }
+
+    /// Opens the stores of the cluster's nodes, which admit this node once it has registered.
+    pub(crate) fn open_node_stores(&self) {
+        let mut specs = self.registry.specs();
+        specs.retain(|spec| node_of(&spec.url).is_some());
+        in_parallel(&specs, |spec| self.replicator.probe_now(&spec.id));
+        let open: Vec<_> = specs
+            .into_iter()
+            .filter_map(|spec| Some((spec.id.clone(), self.registry.get(&spec.id)?)))
+            .collect();
+        // While etcd is down, only the stores can tell that there are voters.
+        Ballot::read(
+            &Survey::run(self.identity.id, &open, &self.bridge, SURVEY_DEADLINE),
+            &self.registry.voting,
+        );
     }
 
     /// Adds or replaces a backend of this session, and opens it in the background.

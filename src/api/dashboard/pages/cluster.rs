@@ -53,7 +53,7 @@ fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
         } @else {
             p.notice.bad { "Cluster " (status.name) " has no leader. Reads continue, and writes fail." }
         }
-        @if let Some(text) = status.failover_sentence() {
+        @for text in [status.stores_sentence(), status.failover_sentence()].iter().flatten() {
             @if status.successors().is_empty() { p.notice.warn { (text) } } @else { p { (text) } }
         }
         @if let Some(error) = &status.etcd_error { p.notice.bad { "This node holds no lease. " (sentence(error)) } }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use url::{Host, Url};
 
+use super::members;
 use crate::backends::http::client;
 use crate::runtime::SecretSource;
 use crate::types::error::{Result, usage};
@@ -16,6 +17,8 @@ pub const PORT: u16 = 7180;
 /// Address and connection settings of a storage node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
+    /// The host is the name of a cluster's node.
+    pub(super) is_member: bool,
     tls: bool,
     host: Host<String>,
     port: u16,
@@ -34,17 +37,25 @@ impl Address {
         client::refuse_credentials(url, AUTH_HELP)?;
         let write = "write cairn://HOST:7180, where `cairn serve` listens";
         let name = url.host_str().filter(|name| !name.is_empty()).ok_or_else(|| usage(write))?;
-        let host = Host::parse(&name.to_ascii_lowercase()).map_err(|_| usage(write))?;
+        let is_member = url.scheme() == members::SCHEME;
+        let host = if is_member {
+            Host::Domain(name.to_owned())
+        } else {
+            Host::parse(&name.to_ascii_lowercase()).map_err(|_| usage(write))?
+        };
         if !matches!(url.path(), "" | "/") {
             return Err(usage(format!("a node has no folders: {write}")));
         }
         let tls = url.scheme() == "cairn+https";
-        Ok(Self { tls, host, port: url.port().unwrap_or(PORT), auth: None, ca: None })
+        Ok(Self { is_member, tls, host, port: url.port().unwrap_or(PORT), auth: None, ca: None })
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not a storage node parameter.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
+            "auth" | "ca" if self.is_member => {
+                Err(usage(format!("the nodes of a cluster need no {key}=")))
+            }
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "ca" if !self.tls => Err(usage("ca= requires cairn+https://")),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
@@ -54,11 +65,15 @@ impl Address {
 
     /// Returns whether both addresses refer to the same node.
     pub fn is_same_place(&self, other: &Self) -> bool {
-        (self.machine(), self.port) == (other.machine(), other.port)
+        (self.is_member, self.machine(), self.port)
+            == (other.is_member, other.machine(), other.port)
     }
 
     /// Returns the URL for display, without parameters.
     pub fn shown(&self) -> String {
+        if self.is_member {
+            return format!("{}://{}", members::SCHEME, self.host);
+        }
         let scheme = if self.tls { "cairn+https" } else { "cairn" };
         format!("{scheme}://{}:{}", self.host, self.port)
     }
@@ -71,7 +86,7 @@ impl Address {
 
     /// Returns a default backend ID, derived from the host.
     pub fn slug(&self) -> String {
-        self.host.to_string().replace(['.', ':', '[', ']'], "-")
+        self.host.to_string().to_ascii_lowercase().replace(['.', ':', '[', ']'], "-")
     }
 
     /// Returns the node's host name or IP address.

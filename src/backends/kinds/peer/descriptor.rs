@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::PeerBackend;
 use super::address::{AUTH_HELP, Address};
+use super::members::Route;
+use super::{PeerBackend, members};
+use crate::backends::BackendSpec;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
@@ -14,7 +16,11 @@ use crate::backends::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind = BackendKind::new(
     "cairn",
-    &[("cairn+https", "TLS"), ("cairn", "Unencrypted, for this machine or a tunnel")],
+    &[
+        ("cairn+https", "TLS"),
+        ("cairn", "Unencrypted, for this machine or a tunnel"),
+        (members::SCHEME, "A node of this cluster, by name"),
+    ],
     "cairn://HOST:7180",
     parse,
 )
@@ -47,6 +53,16 @@ impl BackendConfig for Address {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        Ok(Arc::new(PeerBackend::open(&self, context.options)?))
+        let endpoint = match self.is_member.then(|| members::route(&self.host())).transpose()? {
+            Some(Route::Direct(url)) => {
+                return crate::backends::open(
+                    &BackendSpec::parse(&url, &[]).map_err(BackendError::invalid)?,
+                    context.create,
+                );
+            }
+            Some(Route::Served(endpoint)) => Some(endpoint),
+            None => None,
+        };
+        Ok(Arc::new(PeerBackend::open(&self, endpoint, context.options)?))
     }
 }

@@ -6,6 +6,7 @@
 mod address;
 pub(crate) mod descriptor;
 mod journal;
+pub(crate) mod members;
 pub mod wire;
 
 use std::ops::Range;
@@ -22,6 +23,7 @@ use uuid::Uuid;
 
 use self::address::Address;
 pub use self::address::PORT;
+use self::members::Endpoint;
 use self::wire::{
     ASKED_MAX, BODY_MAX, CAR, Description, FORMAT, JournalSupport, Page, RAW, Role, STORE, Said,
     Stored,
@@ -38,6 +40,7 @@ use crate::backends::settings::PlaceOptions;
 use crate::backends::vote::TERM_HEADER;
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::runtime::progress::Transfer;
+use crate::types::error::usage;
 use crate::types::{Block, Cid};
 
 /// A node that does not respond within this time is considered unreachable.
@@ -63,10 +66,21 @@ struct NodeClient {
     term: OnceLock<String>,
 }
 
+fn http_client(
+    address: &Address,
+    endpoint: Option<&Endpoint>,
+    queues: &SendQueues,
+) -> crate::types::error::Result<Client> {
+    match endpoint {
+        Some(endpoint) => queues.attach(endpoint.client()?).build().map_err(usage),
+        None => client::client(address.ca.as_deref(), address.is_loopback(), queues),
+    }
+}
+
 impl NodeClient {
     /// Creates a client without contacting the node. Blocks while reading the token from a file or
     /// a program.
-    fn new(address: &Address) -> Result<Self> {
+    fn new(address: &Address, endpoint: Option<&Endpoint>) -> Result<Self> {
         let at = address.shown();
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {why}"));
         let denied = |why: String| {
@@ -88,10 +102,11 @@ impl NodeClient {
                 tracing::warn!(backend = %at, "the auth= token is sent unencrypted; use cairn+https://");
             }
         }
-        let base = Url::parse(&address.base()).map_err(|error| invalid(error.to_string()))?;
+        let base = Url::parse(&endpoint.map_or_else(|| address.base(), Endpoint::base))
+            .map_err(|error| invalid(error.to_string()))?;
         let queues = SendQueues::default();
-        let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
-            .map_err(|error| invalid(error.into()))?;
+        let client =
+            http_client(address, endpoint, &queues).map_err(|error| invalid(error.into()))?;
         Ok(Self { client, queues, base, at, token, store: None, term: OnceLock::new() })
     }
 
@@ -149,6 +164,11 @@ impl NodeClient {
 
     fn cut(&self, error: reqwest::Error) -> BackendError {
         let (cut, text) = TransportFailure::of(error);
+        if let Some(node) =
+            members::node_of(&self.at).filter(|_| cut.kind() == ErrorKind::Unavailable)
+        {
+            return BackendError::new(cut.kind(), format!("cannot connect to node \"{node}\""));
+        }
         BackendError::new(cut.kind(), format!("{}: {text}; {}", self.at, cut.hint()))
     }
 
@@ -229,13 +249,16 @@ impl PeerBackend {
     /// # Errors
     /// `Unavailable` if the node does not respond, `Denied` without a valid token, `Unsupported` if
     /// the node uses a newer protocol version.
-    pub fn open(address: &Address, options: PlaceOptions) -> Result<Self> {
-        let way = NodeClient::new(address)?;
+    pub fn open(
+        address: &Address,
+        endpoint: Option<Endpoint>,
+        options: PlaceOptions,
+    ) -> Result<Self> {
+        let way = NodeClient::new(address, endpoint.as_ref())?;
         let (known, address) = (way.clone(), address.clone());
         // Connections die with the runtime that created them, so the handshake uses its own client.
         let ask = move || async move {
-            let client =
-                client::client(address.ca.as_deref(), address.is_loopback(), &known.queues);
+            let client = http_client(&address, endpoint.as_ref(), &known.queues);
             let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
             NodeClient { client, ..known }.about().await.map(|about| (about, address.machine()))
         };

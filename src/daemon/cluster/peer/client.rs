@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cid::multibase::Base;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{Body, Certificate, Client, RequestBuilder, StatusCode};
+use reqwest::header::HeaderValue;
+use reqwest::{Body, Client, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::messages::{
-    BLOCK_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, SERVER_NAME, TARGET_HEADER,
-    UPLOAD_PATH, UploadTarget,
+    BLOCK_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER, UPLOAD_PATH,
+    UploadTarget,
 };
-use crate::backends::http_client::{self, TransportFailure};
+use crate::backends::http_client::TransportFailure;
+use crate::backends::peer::members::SERVER_NAME;
 use crate::daemon::cluster::directory::Member;
 use crate::protocol::request::decode;
 use crate::types::Cid;
@@ -54,11 +55,9 @@ pub(crate) struct Peer {
 
 impl Peer {
     pub fn new(id: &str, member: &Member, authorization: &HeaderValue) -> Result<Self> {
-        let certificate = Certificate::from_pem(member.certificate.as_bytes());
-        let client = http_client::builder(None, true)?
-            .tls_certs_only([certificate.map_err(usage)?])
-            .resolve(SERVER_NAME, member.address)
-            .default_headers(HeaderMap::from_iter([(AUTHORIZATION, authorization.clone())]))
+        let client = member
+            .endpoint(authorization)
+            .client()?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_keepalive(KEEPALIVE)
             .build();

@@ -8,8 +8,6 @@ use crate::protocol::auth::Access;
 use crate::protocol::handler::Expected;
 use crate::types::error::{Error, Result};
 
-/// The name in every node's certificate. A client trusts only the one certificate that it expects.
-pub(crate) const SERVER_NAME: &str = "cairn-peer";
 /// Takes a [`PeerRequest`].
 pub(crate) const REQUEST_PATH: &str = "/v1/request";
 /// Takes an encoded journal record.

@@ -20,6 +20,9 @@ use super::messages::{
     BLOCK_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget, Uploaded,
 };
+use crate::backends::ErrorKind;
+use crate::backends::peer::members::STORE_PATH;
+use crate::backends::peer::wire::Said;
 use crate::daemon::cluster::elector::Elector;
 use crate::daemon::placement::{Placement, placement};
 use crate::metadata::EventKind;
@@ -43,16 +46,34 @@ struct Server {
     forwarded: Arc<Semaphore>,
 }
 
-pub(crate) fn router(elector: Arc<Elector>) -> Router {
+pub(crate) fn router(elector: Arc<Elector>, store: Option<Router>) -> Router {
     let server = Server { elector, forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)) };
-    Router::new()
+    let store =
+        store.map(|routes| routes.layer(from_fn_with_state(server.clone(), admit_to_store)));
+    let peers = Router::new()
         .route(REQUEST_PATH, post(request))
         .route(RECORD_PATH, post(record))
         .route(UPLOAD_PATH, post(upload))
         .route(&format!("{BLOCK_PATH}{{cid}}"), get(block))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(server.clone(), authenticate))
-        .with_state(server)
+        .with_state(server);
+    store.into_iter().fold(peers, |all, store| all.nest_service(STORE_PATH, store))
+}
+
+async fn admit_to_store(State(server): State<Server>, request: Request, next: Next) -> Response {
+    let node = &server.elector.node;
+    if bearer_token(request.headers()).is_some_and(|token| node.access.admits(token, &node.view()))
+    {
+        return next.run(request).await;
+    }
+    // etcd may be about to announce the token, so the client must not take the store for read-only.
+    let message = "it does not know the caller as a node of its cluster".to_owned();
+    (
+        StatusCode::UNAUTHORIZED,
+        Json(Said { kind: ErrorKind::Unavailable.as_str().to_owned(), message }),
+    )
+        .into_response()
 }
 
 async fn authenticate(State(server): State<Server>, request: Request, next: Next) -> Response {

@@ -51,6 +51,44 @@ named_enum! {
     }
 }
 
+/// The state of a store that votes in elections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StoreState {
+    /// It has every acknowledged write.
+    InSync,
+    /// It votes, and the leader is copying the writes that it has missed.
+    Behind,
+    /// It is new or was wiped, and votes once the leader has filled it.
+    Joining,
+    /// It does not respond.
+    Unreachable,
+}
+
+/// A store that votes in elections, or is about to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ClusterStore {
+    /// Its backend id.
+    pub backend: String,
+    pub state: StoreState,
+    /// What keeps it from being in sync.
+    pub problem: Option<String>,
+}
+
+impl ClusterStore {
+    /// Describes a store that is not in sync.
+    pub fn remark(&self) -> Option<String> {
+        let state = match self.state {
+            StoreState::InSync => return None,
+            StoreState::Behind => "is catching up",
+            StoreState::Joining => "votes once it is filled",
+            StoreState::Unreachable => "is unreachable",
+        };
+        let cause = self.problem.as_ref().map(|problem| format!(" ({problem})"));
+        Some(format!("\"{}\" {state}{}", self.backend, cause.unwrap_or_default()))
+    }
+}
+
 /// One node of a cluster. The optional fields are null for a node that did not respond.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct ClusterNode {
@@ -72,6 +110,10 @@ pub(crate) struct ClusterNode {
     pub can_lead: Option<bool>,
     /// Why a master or worker that has responded could not.
     pub obstacle: Option<String>,
+    /// Its view of the stores, which only the nodes exchange.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(ignore)]
+    pub stores: Vec<ClusterStore>,
 }
 
 impl ClusterNode {
@@ -100,6 +142,7 @@ impl ClusterNode {
             problem,
             can_lead: Some(false),
             obstacle: None,
+            stores: Vec::new(),
         }
     }
 }
@@ -119,6 +162,9 @@ pub(crate) struct ClusterStatus {
     pub etcd_error: Option<String>,
     /// All nodes that have joined and not left, by name.
     pub nodes: Vec<ClusterNode>,
+    /// The voting stores, as the leader sees them or else the node that was asked.
+    #[serde(default)]
+    pub stores: Vec<ClusterStore>,
 }
 
 impl ClusterStatus {
@@ -127,6 +173,15 @@ impl ClusterStatus {
         let others = self.nodes.iter().filter(|node| Some(&node.id) != self.leader.as_ref());
         let able = others.filter(|node| node.can_lead.unwrap_or(node.role != ClusterRole::Leecher));
         able.map(|node| node.id.as_str()).collect()
+    }
+
+    /// Returns a sentence about the voting stores, if there are any.
+    pub fn stores_sentence(&self) -> Option<String> {
+        let remarks: Vec<_> = self.stores.iter().filter_map(ClusterStore::remark).collect();
+        let all = self.stores.len();
+        let parts =
+            [vec![format!("Voting stores in sync: {} of {all}", all - remarks.len())], remarks];
+        (all > 0).then(|| parts.concat().join("; ") + ".")
     }
 
     /// Returns a sentence that says whether a failover would work, if there is a leader.
@@ -185,6 +240,9 @@ pub(crate) struct Left {
     pub node: String,
     /// Whether it is still mounted, as a read-only follower.
     pub is_mounted: bool,
+    /// Whether its store was removed from the volume. Its mount then gets no more changes.
+    #[serde(default)]
+    pub had_store: bool,
 }
 
 /// Waits until the mount shows every write that was acknowledged before the request.

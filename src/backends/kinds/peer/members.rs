@@ -1,0 +1,84 @@
+//! Resolves `cairn+node://NAME`, the store that a cluster's node serves from its mount.
+//!
+//! Its address and certificate change with each mount. A process belongs to at most one cluster,
+//! whose view of etcd keeps this table current.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use parking_lot::RwLock;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::{Certificate, ClientBuilder};
+
+use crate::backends::http::client;
+use crate::backends::{BackendError, ErrorKind};
+use crate::types::error::{Result, usage};
+
+pub(super) const SCHEME: &str = "cairn+node";
+/// The name in every node's certificate. A client trusts only the one certificate that it expects.
+pub(crate) const SERVER_NAME: &str = "cairn-peer";
+/// Where a node's peer server has the routes of its store.
+pub(crate) const STORE_PATH: &str = "/store";
+
+static ROUTES: RwLock<BTreeMap<String, Route>> = RwLock::new(BTreeMap::new());
+
+/// The peer server of a node, with this process's credentials for it.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    pub address: SocketAddr,
+    pub certificate: String,
+    pub authorization: HeaderValue,
+}
+
+impl Endpoint {
+    pub fn client(&self) -> Result<ClientBuilder> {
+        let certificate = Certificate::from_pem(self.certificate.as_bytes()).map_err(usage)?;
+        Ok(client::builder(None, true)?
+            .tls_certs_only([certificate])
+            .resolve(SERVER_NAME, self.address)
+            .default_headers(HeaderMap::from_iter([(AUTHORIZATION, self.authorization.clone())])))
+    }
+
+    pub(super) fn base(&self) -> String {
+        format!("https://{SERVER_NAME}:{}{STORE_PATH}/", self.address.port())
+    }
+}
+
+#[derive(Clone)]
+pub(crate) enum Route {
+    Served(Endpoint),
+    /// The URL of this machine's own store, while it creates the volume and serves nothing yet.
+    Direct(String),
+}
+
+pub(crate) fn set_route(node: &str, route: Option<Route>) {
+    match route {
+        Some(route) => ROUTES.write().insert(node.to_owned(), route),
+        None => ROUTES.write().remove(node),
+    };
+}
+
+pub(super) fn route(node: &str) -> Result<Route, BackendError> {
+    let routes = ROUTES.read();
+    routes.get(node).cloned().ok_or_else(|| {
+        let text = if routes.is_empty() {
+            format!(
+                "the store of node \"{node}\" is reachable only from a mount in its cluster; without \
+                 the cluster, run `cairn recover --from` the store's directory"
+            )
+        } else {
+            format!("node \"{node}\" is down, or is mounted without --store")
+        };
+        BackendError::new(ErrorKind::Unavailable, text)
+    })
+}
+
+/// Returns the backend URL of a node's store.
+pub(crate) fn url_of(node: &str) -> String {
+    format!("{SCHEME}://{node}?complete=1")
+}
+
+/// Returns the node whose store a backend URL names.
+pub(crate) fn node_of(url: &str) -> Option<&str> {
+    url.strip_prefix(SCHEME)?.strip_prefix("://")?.split(['/', '?', ':']).next()
+}

@@ -1,0 +1,79 @@
+//! Serves a node's own store, adds it to the volume, and describes the voters for the status.
+
+use std::time::Duration;
+
+use axum::Router;
+
+use super::directory::View;
+use super::node::Node;
+use crate::backends::peer::members::{node_of, url_of};
+use crate::backends::{BackendSpec, open, wrap};
+use crate::node::serve::store_routes;
+use crate::protocol::operations::backend::membership::{AddBackend, RemoveBackend};
+use crate::protocol::operations::status::cluster::{ClusterStore, StoreState};
+use crate::protocol::request::Message;
+use crate::types::BackendId;
+use crate::types::error::{Result, failed};
+use crate::volume::Volume;
+
+const DISK_DEADLINE: Duration = Duration::from_mins(1);
+
+/// Opens or creates a store, and returns its routes.
+pub(super) fn serve(spec: &BackendSpec) -> Result<Router> {
+    let store = open(spec, true).map_err(|error| failed(format!("--store: {error}")))?;
+    store_routes(wrap::standard(store, DISK_DEADLINE, &spec.settings())).map_err(failed)
+}
+
+/// Returns the backend that is the store of `node`.
+pub(super) fn backend_of(view: &View, node: &str) -> Option<BackendId> {
+    let mut backends = view.volume.as_ref()?.list.backends.iter();
+    backends.find(|(_, url)| node_of(url) == Some(node))?.0.parse().ok()
+}
+
+/// Has the leader add this node's store to the volume, unless that has it.
+pub(super) fn enlist(node: &Node) -> Result<()> {
+    if node.options.store.is_none()
+        || node.has_left()
+        || backend_of(&node.view(), &node.id).is_some()
+    {
+        return Ok(());
+    }
+    node.forward(&Message::new(&AddBackend { url: url_of(&node.id) })?).map(drop)
+}
+
+/// Has the leader remove the store of the node `id`, if it has one.
+pub(super) fn remove(node: &Node, id: &str) -> Result<bool> {
+    let Some(backend) = backend_of(&node.view(), id) else { return Ok(false) };
+    node.forward(&Message::new(&RemoveBackend { id: backend.to_string(), force: false })?)?;
+    Ok(true)
+}
+
+/// Describes the voters, and the stores that are being filled to become voters.
+pub(super) fn describe(volume: &Volume) -> Vec<ClusterStore> {
+    let voting = &volume.registry.voting;
+    let set = voting.known().unwrap_or_default();
+    let filling = voting.filling();
+    let markers = volume.registry.markers();
+    let absent = volume.dispensable_backends(false);
+    let mut stores = Vec::new();
+    for status in volume.registry.statuses() {
+        let voter = set.voters.iter().find(|(_, id)| **id == status.id).map(|(store, _)| store);
+        let state = match voter {
+            None if !filling.contains_key(&status.id) => continue,
+            _ if absent.contains(&status.id) => StoreState::Unreachable,
+            _ if voter != markers.get(&status.id) => StoreState::Joining,
+            Some(store) if set.members.contains(store) => StoreState::InSync,
+            _ => StoreState::Behind,
+        };
+        let problem = (filling.get(&status.id).cloned().flatten())
+            .or(status.paused.then(|| "it is paused".to_owned()))
+            .or(status.stopped.then(|| "it is above its stop= threshold".to_owned()))
+            .or(Some(status.last_error).filter(|error| !error.is_empty()));
+        stores.push(ClusterStore {
+            backend: status.id.to_string(),
+            state,
+            problem: problem.filter(|_| state != StoreState::InSync),
+        });
+    }
+    stores
+}
