@@ -16,8 +16,8 @@ use tokio::sync::{Mutex, RwLock};
 use super::auth::role::require_role;
 use super::error::{HttpError, HttpResult};
 use super::state::SharedNode;
+use crate::backends::journal::vote::{InSyncSet, TERM_HEADER, Term, Vote};
 use crate::backends::peer::wire::Role;
-use crate::backends::vote::{InSyncSet, TERM_HEADER, Term, Vote};
 use crate::backends::{BackendError, ErrorKind, JournalStore};
 use crate::types::VolumeId;
 

@@ -23,7 +23,7 @@ use super::settings::active_hooks::ActiveHooks;
 use super::startup::{StartOptions, Started, Startup, metadata_failure};
 use super::workers::recovery::RecoveryWorker;
 use super::{rebuild, settings};
-use crate::backends::vote::Term;
+use crate::backends::journal::vote::Term;
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{EventLog, History, PathFinder};

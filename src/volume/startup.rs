@@ -16,8 +16,8 @@ use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::journal::vote::InSyncSet;
 use crate::backends::peer::members::node_of;
-use crate::backends::vote::InSyncSet;
 use crate::backends::{
     Backend, BackendError, BackendSpec, Condition, ErrorKind, copy_indexes, wrap,
 };

@@ -5,9 +5,9 @@ use bytes::Bytes;
 
 use super::around::{Around, Wrapped};
 use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::journal::vote::Voter;
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::operation::Operation;
-use crate::backends::vote::Voter;
 
 impl<A> Wrapped<A> {
     fn inner_journal(&self) -> Result<&dyn JournalStore> {

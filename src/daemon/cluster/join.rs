@@ -8,8 +8,8 @@ use super::etcd_members::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use super::store_access::as_guest;
-use crate::backends::BackendSpec;
 use crate::backends::peer::members::{Route, node_of, set_route, url_of};
+use crate::backends::{BackendSpec, open};
 use crate::config::{Config, LocalChange, Settings};
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown};
@@ -101,13 +101,13 @@ impl Joining<'_> {
             }
         };
         let node = self.options.node_name()?;
-        let mut backends = self.backends.to_vec();
-        if let Some(store) = &self.options.store {
-            set_route(&node, Some(Route::Direct(store.url.clone())));
-            backends.push(url_of(&node));
-        }
         let found = || {
             self.refuse_second_volume()?;
+            let mut backends = self.backends.to_vec();
+            if let Some(store) = &self.options.store {
+                set_route(&node, Some(Route::Direct(open(store, true).map_err(failed)?)));
+                backends.push(url_of(&node));
+            }
             prepare_volume(&backends)?;
             let volume = self.publish()?;
             if bridge.block_on(directory.set_volume(&view, &volume))? {

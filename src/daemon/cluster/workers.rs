@@ -16,7 +16,7 @@ use super::directory::Leader;
 use super::etcd_members::EtcdError;
 use super::node::Node;
 use super::peer::messages::PeerRequest;
-use crate::backends::vote::InSyncSet;
+use crate::backends::journal::vote::InSyncSet;
 use crate::replication::{Peers, Watermark, WorkerCopies};
 use crate::types::Cid;
 

@@ -15,7 +15,7 @@ use super::entry::{Entry, unreachable};
 use super::status::{BackendState, BackendStatus};
 use super::upkeep::UpkeepFailures;
 use super::write_gate::GateState;
-use crate::backends::vote::Term;
+use crate::backends::journal::vote::Term;
 use crate::backends::{
     Backend, BackendError, BackendSpec, Condition, ErrorKind, Micros, Notice, PlaceSettings, Usage,
     open_in,
@@ -29,7 +29,7 @@ use crate::replication::machine::{
 };
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
-use crate::replication::voting::Voting;
+use crate::replication::voting::state::Voting;
 use crate::runtime::{Activity, Cancel, Clock, TransferWindow};
 use crate::types::BackendId;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 
-use crate::backends::vote::Term;
+use crate::backends::journal::vote::Term;
 use crate::backends::wrap::{Around, Attempt, Operation};
 use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::Cancel;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::backends::vote::InSyncSet;
+use crate::backends::journal::vote::InSyncSet;
 use crate::types::{BackendId, Cid, WriterId};
 
 /// The workers that a journal record was sent to.

@@ -26,7 +26,7 @@ use crate::replication::machine::{
 use crate::replication::policy::{Domain, Level, Policy};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
-use crate::replication::voting::{VoterWait, has_good_copy};
+use crate::replication::voting::wait::{VoterWait, has_good_copy};
 use crate::runtime::{Cancel, Worker, failpoint};
 use crate::types::{BackendId, Cid, Ino};
 

@@ -11,7 +11,7 @@ use crate::replication::machine::{
 };
 use crate::replication::policy::{Policy, WriteResult};
 use crate::replication::shared::Shared;
-use crate::replication::voting::{VoterWait, has_good_copy};
+use crate::replication::voting::wait::{VoterWait, has_good_copy};
 use crate::types::{BackendId, Cid};
 
 /// Polling interval, needed because a backend going down does not wake waiters.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::replication::voting::Voting;
+use crate::replication::voting::state::Voting;
 
 /// From when a deadline counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

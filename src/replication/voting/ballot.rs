@@ -6,7 +6,7 @@ use futures_util::future::{BoxFuture, join_all};
 
 use super::rules::Election;
 use super::state::Voting;
-use crate::backends::vote::{InSyncSet, Stores, Term, Vote, Voter};
+use crate::backends::journal::vote::{InSyncSet, Stores, Term, Vote, Voter};
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::replication::recovery::survey::{Survey, Surveyed};
 

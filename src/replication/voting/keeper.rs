@@ -14,7 +14,7 @@ use super::heartbeat::Heartbeat;
 use super::liveness::silence;
 use super::rules::{MIN_VOTERS, Observed, Roster};
 use crate::backends::BackendSpec;
-use crate::backends::vote::{InSyncSet, Stores};
+use crate::backends::journal::vote::{InSyncSet, Stores};
 use crate::replication::backend::registry::Registry;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};

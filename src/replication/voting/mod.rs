@@ -16,11 +16,9 @@ mod liveness;
 #[cfg(test)]
 mod model;
 mod rules;
-mod state;
-mod wait;
+pub(super) mod state;
+pub(super) mod wait;
 
 pub(crate) use self::ballot::Ballot;
 pub(crate) use self::keeper::Keeper;
 pub(crate) use self::rules::{Election, MIN_VOTERS};
-pub(crate) use self::state::Voting;
-pub(super) use self::wait::{VoterWait, has_good_copy};

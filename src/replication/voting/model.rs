@@ -9,7 +9,7 @@ use fastrand::Rng;
 use uuid::Uuid;
 
 use super::rules::{Election, Observed, Roster};
-use crate::backends::vote::{InSyncSet, Stores, Term, Vote};
+use crate::backends::journal::vote::{InSyncSet, Stores, Term, Vote};
 use crate::types::{BackendId, VolumeId, WriterId};
 
 const MACHINES: usize = 4;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use crate::backends::vote::{InSyncSet, Stores, Term};
+use crate::backends::journal::vote::{InSyncSet, Stores, Term};
 use crate::types::BackendId;
 
 /// Voting begins with this many stores, because fewer could not outlive one of them.

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::liveness::Liveness;
 use super::rules::Roster;
-use crate::backends::vote::{InSyncSet, Stores, Term};
+use crate::backends::journal::vote::{InSyncSet, Stores, Term};
 use crate::types::{BackendId, WriterId};
 
 #[derive(Default)]

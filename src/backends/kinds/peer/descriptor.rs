@@ -7,7 +7,6 @@ use url::Url;
 use super::address::{AUTH_HELP, Address};
 use super::members::Route;
 use super::{PeerBackend, members};
-use crate::backends::BackendSpec;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
@@ -54,12 +53,7 @@ impl BackendConfig for Address {
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
         let endpoint = match self.is_member.then(|| members::route(&self.host())).transpose()? {
-            Some(Route::Direct(url)) => {
-                return crate::backends::open(
-                    &BackendSpec::parse(&url, &[]).map_err(BackendError::invalid)?,
-                    context.create,
-                );
-            }
+            Some(Route::Direct(store)) => return Ok(store),
             Some(Route::Served(endpoint)) => Some(endpoint),
             None => None,
         };

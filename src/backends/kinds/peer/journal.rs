@@ -8,8 +8,8 @@ use serde_json::json;
 use super::wire::ASKED_MAX;
 use super::{NOTHING, PeerBackend, TEXT};
 use crate::backends::error::{ErrorKind, Result};
+use crate::backends::journal::vote::{InSyncSet, Term, Vote, Voter};
 use crate::backends::journal::{JournalMode, JournalStore};
-use crate::backends::vote::{InSyncSet, Term, Vote, Voter};
 use crate::types::VolumeId;
 
 /// Enough for 600,000 segments.

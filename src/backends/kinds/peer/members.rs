@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use parking_lot::RwLock;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Certificate, ClientBuilder};
 
 use crate::backends::http::client;
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::types::error::{Result, usage};
 
 pub(super) const SCHEME: &str = "cairn+node";
@@ -47,8 +48,8 @@ impl Endpoint {
 #[derive(Clone)]
 pub(crate) enum Route {
     Served(Endpoint),
-    /// The URL of this machine's own store, while it creates the volume and serves nothing yet.
-    Direct(String),
+    /// This machine's own store, while it creates the volume and serves nothing yet.
+    Direct(Arc<dyn Backend>),
 }
 
 pub(crate) fn set_route(node: &str, route: Option<Route>) {

@@ -7,7 +7,7 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
 use crate::replication::send::deadline::{LevelDeadline, Patience};
-use crate::replication::voting::VoterWait;
+use crate::replication::voting::wait::VoterWait;
 
 fn majority(places: usize) -> usize {
     3.max(places / 2 + 1).min(places)
