@@ -93,6 +93,14 @@ fn rule_failure(error: VfsError, path: &str) -> Error {
     }
 }
 
+fn refuse_excluded_voter(volume: &Volume, policy: &Policy) -> Result<()> {
+    let voters = volume.registry.voting.known().unwrap_or_default().voters;
+    voters.values().find(|id| policy.exclude.contains(id)).map_or(Ok(()), |id| {
+        Err(usage(format!("cannot exclude \"{id}\": a voting store must hold every file"))
+            .with_hint(format!("`cairn backend set {id} complete=0` ends its vote")))
+    })
+}
+
 fn progress_reporter(progress: Progress<'_>) -> impl FnMut(u64) {
     |done| progress(ProgressReport { what: "files updated".into(), done, total: None })
 }
@@ -134,6 +142,7 @@ pub(crate) fn changed_policy(
         )));
     }
     let policy = volume.policy.read().overridden_by_input(text).map_err(usage)?;
+    refuse_excluded_voter(volume, &policy)?;
     let definitions = definitions_of(volume);
     for (name, text) in &definitions {
         check_definition(&policy, name, text).map_err(|error| {
@@ -176,6 +185,7 @@ pub(crate) fn set_path(
     let (ino, path) = resolve(volume, path)?;
     let text = text.trim();
     let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &path))?;
+    refuse_excluded_voter(volume, &policy)?;
     let contents = volume.vfs.set_policy_now(ino, text, &mut progress_reporter(progress));
     let contents = contents.map_err(|e| rule_failure(e, &path))?;
     record_event(volume, EventKind::PolicySet, &path, text);
@@ -201,6 +211,7 @@ fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
 fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
     let policy = volume.policy.read().clone();
     let checked = check_definition(&policy, name, text).map_err(usage)?;
+    refuse_excluded_voter(volume, &checked)?;
     let mut definitions = definitions_of(volume);
     let changed = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
     Config::set_definition(&volume.dir, name, Some(text.trim())).map_err(failed)?;
