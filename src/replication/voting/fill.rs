@@ -10,6 +10,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::wait::has_good_copy;
+use crate::backends::Presence;
+use crate::content::is_self_contained;
 use crate::metadata::ContentRecord;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};
@@ -37,6 +39,8 @@ impl Fill {
         let shared = &self.replicator.shared;
         if self.has_stale_records {
             shared.namespace.forget_backend(&self.id)?;
+        } else if !self.is_voter {
+            self.check_records()?;
         }
         self.checkpointer.serve_backends();
         self.await_checkpoint()?;
@@ -59,6 +63,31 @@ impl Fill {
             }
         }
         Err(ReplicationError::WentDown)
+    }
+
+    /// Deletes the records of the replicas that the store lacks. It may have been wiped while no set
+    /// had its id.
+    fn check_records(&self) -> Result<()> {
+        let shared = &self.replicator.shared;
+        let (backend, down) =
+            shared.registry.get_with_cancel(&self.id).ok_or(ReplicationError::WentDown)?;
+        let calls = shared.calls.until(down);
+        let mut after = None;
+        while !self.cancel.is_triggered() {
+            let mut page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            page.retain(|(root, record)| {
+                !is_self_contained(root) && record.good_copies().any(|copy| copy.backend == self.id)
+            });
+            let mut roots: Vec<_> = page.into_iter().map(|(root, _)| root).collect();
+            let mut found = calls.wait(backend.presence(&roots))?.into_iter();
+            roots.retain(|_| found.next() == Some(Presence::Absent));
+            shared.namespace.update_contents(&roots, &mut |_, record, _| {
+                record.copies.retain(|copy| copy.backend != self.id)
+            })?;
+        }
+        Ok(())
     }
 
     fn await_checkpoint(&self) -> Result<()> {
