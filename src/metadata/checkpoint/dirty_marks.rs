@@ -209,6 +209,11 @@ impl DirtyMarks {
         self.take_rows(since, true, visit)
     }
 
+    /// Returns a token since which the rows that were marked before `base` count as changed too.
+    pub fn with_earlier_marks(&self, base: &MarkToken) -> MarkToken {
+        MarkToken { epoch: self.taken.lock().epoch, ..*base }
+    }
+
     fn take_rows(
         &self,
         since: &MarkToken,

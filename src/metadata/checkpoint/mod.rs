@@ -23,6 +23,7 @@ pub(crate) use self::apply::{PreparedUpdate, RowSet, TreeUpdate};
 pub(crate) use self::json_rows::decode_rows;
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
 pub(crate) use self::merge::MergedDeltas;
+pub(crate) use self::read::continued_checkpoint;
 pub(crate) use self::read::read_table_in_batches;
 pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};
 pub use self::sql::{Answer, IsOver, QUESTION_BYTES, SqlError, answer};

@@ -11,7 +11,7 @@ use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
 use super::change::Change;
-use super::tables::{Cell, Kind, Row, Table, change_of, copy_of};
+use super::tables::{CONTINUES_KEY, Cell, Kind, Row, Table, change_of, copy_of};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::ContentRecord;
@@ -143,6 +143,16 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
 /// Fails with `Io` or `Checkpoint`.
 pub fn read_delta(path: &Path) -> Result<Vec<Change>> {
     read_delta_of(path, &Table::ALL)
+}
+
+/// Returns the checkpoint to which a base's own delta can be applied in place of that base.
+pub(crate) fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
+    let builder = ParquetRecordBatchReaderBuilder::try_new(File::open(path)?)
+        .map_err(|e| damaged(path, e))?;
+    let mut pairs = builder.metadata().file_metadata().key_value_metadata().into_iter().flatten();
+    Ok(pairs
+        .find(|pair| pair.key == CONTINUES_KEY)
+        .and_then(|pair| pair.value.as_ref()?.parse().ok()))
 }
 
 fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {

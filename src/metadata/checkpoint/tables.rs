@@ -515,3 +515,6 @@ fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord> {
         accessed_s: cells.i64_or_0()?,
     })
 }
+
+/// The Parquet key of a delta that leads from an earlier checkpoint to the base that it accompanies.
+pub(super) const CONTINUES_KEY: &str = "cairn.continues";

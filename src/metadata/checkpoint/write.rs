@@ -14,11 +14,12 @@ use arrow_array::{ArrayRef, RecordBatch, StructArray};
 use arrow_schema::{DataType, Field, Fields, Schema};
 use parquet::arrow::ArrowWriter;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
+use parquet::file::metadata::KeyValue;
 use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPropertiesBuilder};
 use parquet::schema::types::ColumnPath;
 
 use super::change::Change;
-use super::tables::{Cell, Kind, Table, each_row};
+use super::tables::{CONTINUES_KEY, Cell, Kind, Table, each_row};
 use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{Worker, failpoint};
 
@@ -190,8 +191,7 @@ fn tuned(
 
 /// Returns the writer properties for a base file of `table`, or for a delta if it is `None`.
 fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
-    let pair =
-        |key: &str, value: String| parquet::file::metadata::KeyValue::new(key.to_owned(), value);
+    let pair = |key: &str, value: String| KeyValue::new(key.to_owned(), value);
     let name = table.map_or("delta", Table::name);
     let properties = WriterProperties::builder()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
@@ -396,6 +396,17 @@ impl DeltaWriter {
         let table = |table| (ColumnBuffer::new(table), NullBufferBuilder::new(BATCH_ROWS));
         let tables = Table::ALL.map(table).into();
         Ok(Self { target: Some(target), encoder: None, names, ops, tables, buffered: 0, rows: 0 })
+    }
+
+    /// Notes that this delta, which accompanies a base, also has every change since `checkpoint`.
+    /// Call it before the first row.
+    pub(crate) fn continue_from(&mut self, checkpoint: u64) {
+        if let Some(target) = &mut self.target {
+            target.writer.append_key_value_metadata(KeyValue::new(
+                CONTINUES_KEY.to_owned(),
+                checkpoint.to_string(),
+            ));
+        }
     }
 
     /// Adds a row. A content record is followed by all its replicas, which replace those in earlier

@@ -18,7 +18,7 @@ use super::poll::BackendCursor;
 use super::spool::RecordSpool;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::metadata::checkpoint::{
-    Manifest, PreparedUpdate, RowSet, TreeUpdate, decode_rows, read_delta,
+    Manifest, PreparedUpdate, RowSet, TreeUpdate, continued_checkpoint, decode_rows, read_delta,
 };
 use crate::metadata::{MetadataError, Namespace, Note};
 use crate::replication::checkpoint::transfer::Source;
@@ -109,6 +109,7 @@ struct Owners {
 pub(super) struct Tail {
     cursors: BTreeMap<BackendId, Mutex<BackendCursor>>,
     owners: Owners,
+    pub prefetch: mirror::Prefetch,
     files: PatchedFiles,
     /// The tree is being turned into a writer's, and takes no more updates.
     pub is_finished: bool,
@@ -310,7 +311,20 @@ impl Follower {
             let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
             let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
             if newer.is_some() {
-                let known = known_deltas(&now, &head.manifest).filter(|_| !loses_records);
+                let mut known = known_deltas(&now, &head.manifest).filter(|_| !loses_records);
+                if known.is_none()
+                    && !loses_records
+                    && self.can_skip_base(&now, &head.manifest, &sources)?
+                {
+                    tail.prefetch.start(&self.checkpoints, &head.manifest, &sources)?;
+                    known = Some(0);
+                } else if known.is_none() {
+                    tracing::info!(
+                        checkpoint = head.manifest.sequence,
+                        "comparing the tree with a base"
+                    );
+                    tail.prefetch.finish();
+                }
                 update.base = known.is_none().then_some(&base);
                 self.read_checkpoint(&head.manifest, known, &sources, &mut update.rows)?;
                 let text = String::from_utf8_lossy(&head.bytes);
@@ -392,6 +406,20 @@ impl Follower {
             position = record.header.sequence;
         }
         Ok((rows, position))
+    }
+
+    /// Returns whether the deltas of `new` lead to it from the tree, although it has a new base.
+    fn can_skip_base(
+        &self,
+        now: &FollowProgress,
+        new: &Manifest,
+        sources: &[Source<'_>],
+    ) -> Result<bool> {
+        let old = now.head.as_ref().filter(|old| old.manifest.writer == new.writer);
+        let first = new.deltas.first().filter(|delta| delta.sequence == new.base.sequence);
+        let Some((old, first)) = old.zip(first) else { return Ok(false) };
+        Ok(continued_checkpoint(&mirror::fetch(&self.checkpoints, first, sources)?)?
+            == Some(old.manifest.sequence))
     }
 
     /// Downloads a checkpoint, and reads its deltas but the first `known`.

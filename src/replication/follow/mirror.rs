@@ -4,12 +4,15 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{Profile, import_file};
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
+use crate::runtime::Worker;
 
 fn is_intact(path: &Path, file: &FileEntry) -> bool {
     let hash = |mut data| import_file(&Profile::UNIXFS_V1_2025, &mut data, &mut |_, _| Ok(())).ok();
@@ -62,4 +65,44 @@ pub(super) fn remove_manifests(dir: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Downloads a base that the tree does not need, but a takeover would.
+#[derive(Default)]
+pub(super) struct Prefetch(Option<JoinHandle<()>>);
+
+impl Prefetch {
+    /// Does nothing while an earlier base is being downloaded.
+    pub fn start(
+        &mut self,
+        dir: &Path,
+        manifest: &Manifest,
+        sources: &[Source<'_>],
+    ) -> std::io::Result<()> {
+        if self.0.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return Ok(());
+        }
+        let dir = dir.to_owned();
+        let files = manifest.base.files.clone();
+        let owned: Vec<_> =
+            sources.iter().map(|one| (Arc::clone(one.backend), one.bridge.clone())).collect();
+        let download = move || {
+            let sources: Vec<_> =
+                owned.iter().map(|(backend, bridge)| Source { backend, bridge }).collect();
+            if let Err(error) =
+                files.iter().try_for_each(|file| fetch(&dir, file, &sources).map(drop))
+            {
+                tracing::warn!(%error, "cannot download the new base; a takeover will");
+            }
+        };
+        self.0 = Some(Worker::new("cairn-mirror").spawn(download)?);
+        Ok(())
+    }
+
+    /// Must precede another download of the base.
+    pub fn finish(&mut self) {
+        if self.0.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the download of a base has panicked");
+        }
+    }
 }

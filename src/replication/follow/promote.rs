@@ -47,6 +47,7 @@ impl Follower {
             reason: format!("none found for volume {}", survey.volume),
         })?;
         let manifest = head.manifest.as_ref();
+        tail.prefetch.finish();
         let sources = survey.sources_of(&head);
         for file in manifest.files() {
             mirror::fetch(&self.checkpoints, file, &sources)?;

@@ -55,9 +55,13 @@ impl Checkpointer {
         sequence: u64,
         since: Option<&MarkToken>,
         earlier: MergedDeltas,
+        continued: Option<u64>,
     ) -> Result<(MarkToken, FileEntry)> {
         let path = self.options.dir.join(format!("delta-{sequence:012}.parquet"));
         let mut writer = DeltaWriter::create(path, sequence)?;
+        if let Some(checkpoint) = continued {
+            writer.continue_from(checkpoint);
+        }
         let token = earlier.write_with(&mut writer, |push| match since {
             Some(base) => self.namespace.rows_since(base, push),
             None => self.namespace.snapshot_rows(true, push),
@@ -68,7 +72,14 @@ impl Checkpointer {
     }
 
     /// Writes a base, and a delta with the changes that were made meanwhile.
-    fn write_base(&self, sequence: u64) -> Result<(MarkToken, BaseEntry, Vec<FileEntry>)> {
+    ///
+    /// A cluster's leader adds the changes since `previous` to the delta, so that its followers need
+    /// not compare their trees with the base.
+    fn write_base(
+        &self,
+        sequence: u64,
+        previous: Option<&Manifest>,
+    ) -> Result<(MarkToken, BaseEntry, Vec<FileEntry>)> {
         let folder = self.options.dir.join(format!("base-{sequence:012}"));
         fs::create_dir_all(&folder)?;
         sync_dir(&self.options.dir)?;
@@ -79,10 +90,16 @@ impl Checkpointer {
         let files = written.iter().map(|file| entry(file, sequence)).collect::<Result<_, _>>()?;
         failpoint::reach("checkpoint.base.written");
         let base = BaseEntry { sequence, files };
-        if !self.namespace.has_changed_since(&token)? {
+        let is_followed = |old: &&Manifest| {
+            old.writer == self.options.writer && self.registry.term().get().is_some()
+        };
+        let continued = previous.filter(is_followed).map(|old| old.sequence);
+        if continued.is_none() && !self.namespace.has_changed_since(&token)? {
             return Ok((token, base, Vec::new()));
         }
-        let (token, delta) = self.write_delta(sequence, Some(&token), MergedDeltas::default())?;
+        let since = continued.map_or(token, |_| self.namespace.marks.with_earlier_marks(&token));
+        let (token, delta) =
+            self.write_delta(sequence, Some(&since), MergedDeltas::default(), continued)?;
         Ok((token, base, vec![delta]))
     }
 
@@ -125,11 +142,11 @@ impl Checkpointer {
         let base = extended.is_none();
         let (token, base_entry, deltas) = match extended {
             Some((previous, EarlierDeltas { mut kept, merged })) => {
-                let (token, delta) = self.write_delta(sequence, None, merged)?;
+                let (token, delta) = self.write_delta(sequence, None, merged, None)?;
                 kept.push(delta);
                 (token, previous.base.clone(), kept)
             }
-            None => self.write_base(sequence)?,
+            None => self.write_base(sequence, previous)?,
         };
         if token.journal.position > 0 {
             versions.insert(self.options.writer.stream().to_string(), token.journal.position);
