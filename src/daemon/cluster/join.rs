@@ -105,7 +105,9 @@ impl Joining<'_> {
             self.refuse_second_volume()?;
             let mut backends = self.backends.to_vec();
             if let Some(store) = &self.options.store {
-                set_route(&node, Some(Route::Direct(open(store, true).map_err(failed)?)));
+                let domain = [("domain".to_owned(), format!("cairn:{node}"))].into();
+                let store = store.with(&domain).map_err(usage)?;
+                set_route(&node, Some(Route::Direct(open(&store, true).map_err(failed)?)));
                 backends.push(url_of(&node));
             }
             prepare_volume(&backends)?;

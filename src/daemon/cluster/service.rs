@@ -200,7 +200,14 @@ impl ClusterService {
             }
         };
         let (role, cluster) = (role.as_str(), &node.options.url.name);
-        Ok(format!("{role} \"{}\" of cluster \"{cluster}\" {outcome}", node.id))
+        let is_unserved =
+            node.options.store.is_none() && stores::backend_of(&node.view(), &node.id).is_some();
+        let warning = if is_unserved {
+            ". The cluster lacks its store: mount it again with --store DIR"
+        } else {
+            ""
+        };
+        Ok(format!("{role} \"{}\" of cluster \"{cluster}\" {outcome}{warning}", node.id))
     }
 
     /// Keeps the current session. The lease is still renewed, so that a leader can upload its changes.

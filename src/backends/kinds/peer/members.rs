@@ -11,8 +11,9 @@ use parking_lot::RwLock;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Certificate, ClientBuilder};
 
+use crate::backends::backend::Backend;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
-use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::types::error::{Result, usage};
 
 pub(super) const SCHEME: &str = "cairn+node";
