@@ -286,7 +286,7 @@ impl Journal {
     }
 
     /// Returns the replication progress of a content, without the replicas that need an audit. None
-    /// counts until the in-sync set has it.
+    /// counts until a majority of the voters and all reachable members of the in-sync set have it.
     pub fn progress(&self, root: &Cid, policy: &Policy) -> Result<Option<LevelProgress>> {
         let shared = &self.shared;
         let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
@@ -295,10 +295,16 @@ impl Journal {
             let places = shared.registry.places();
             let progress = LevelProgress::of_write(&record, policy, &places);
             let awaited = shared.registry.voting.awaited();
-            if awaited.iter().all(|id| has_good_copy(&record, id, &places)) {
+            // A dead member stays in the set until another store is filled, which waits for the chains.
+            let is_pending = |id: &BackendId| {
+                shared.registry.get(id).is_some() && !has_good_copy(&record, id, &places)
+            };
+            if awaited.is_empty() {
                 progress
+            } else if awaited.iter().any(is_pending) || !shared.namespace.db.is_settled(&record) {
+                LevelProgress { have: 0, want: 1, ..progress }
             } else {
-                LevelProgress { have: 0, want: progress.want.max(1), ..progress }
+                LevelProgress { want: progress.want.min(progress.reachable), ..progress }
             }
         }))
     }
