@@ -546,6 +546,16 @@ impl Pass<'_> {
                 self.keep_part(mark, &root)?;
             }
         }
+        // Only leftovers get here, because a conflict stops the collection.
+        for leftover in self.checkpointer.diverged_heads() {
+            mark.block(&leftover.head.cid);
+            leftover
+                .head
+                .manifest
+                .roots()?
+                .iter()
+                .try_for_each(|root| self.keep_part(mark, root))?;
+        }
         let events = source.call(self.backend.names(&event_files::prefix(&self.volume)))?;
         files.extend(events.into_iter().map(|(name, id)| (id, name)));
         for (root, name) in files {
