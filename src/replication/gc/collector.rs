@@ -21,7 +21,7 @@ use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::checkpoint::event_files;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{manifest_names, manifest_prefix, volume_of};
+use crate::replication::history::{Heads, manifest_names, manifest_prefix, volume_of};
 use crate::replication::machine::Content;
 use crate::replication::ownership::claim_prefix;
 use crate::replication::replicator::Replicator;
@@ -546,15 +546,13 @@ impl Pass<'_> {
                 self.keep_part(mark, &root)?;
             }
         }
-        // Only leftovers get here, because a conflict stops the collection.
-        for leftover in self.checkpointer.diverged_heads() {
-            mark.block(&leftover.head.cid);
-            leftover
-                .head
-                .manifest
-                .roots()?
-                .iter()
-                .try_for_each(|root| self.keep_part(mark, root))?;
+        if self.shared.registry.peers().is_some() || !self.checkpointer.diverged_heads().is_empty()
+        {
+            // Leftovers, and what a former leader has uploaded since the backend was reconciled.
+            for (_, head) in Heads::read(&source, &self.volume)?.conflicts {
+                mark.block(&head.cid);
+                head.manifest.roots()?.iter().try_for_each(|root| self.keep_part(mark, root))?;
+            }
         }
         let events = source.call(self.backend.names(&event_files::prefix(&self.volume)))?;
         files.extend(events.into_iter().map(|(name, id)| (id, name)));
