@@ -32,7 +32,7 @@ impl Tracked {
 }
 
 fn permissions(record: &InodeRecord) -> [u32; 3] {
-    [u32::from(record.mode), record.uid, record.gid]
+    [record.mode, record.uid, record.gid]
 }
 
 pub(super) struct Appends(Cache<Ino, Tracked>);

@@ -84,7 +84,7 @@ impl Fill {
             let mut found = calls.wait(backend.presence(&roots))?.into_iter();
             roots.retain(|_| found.next() == Some(Presence::Absent));
             shared.namespace.update_contents(&roots, &mut |_, record, _| {
-                record.copies.retain(|copy| copy.backend != self.id)
+                record.copies.retain(|copy| copy.backend != self.id);
             })?;
         }
         Ok(())

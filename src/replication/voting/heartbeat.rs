@@ -13,6 +13,9 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The interval while the volume has no voters or the store is down.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often the free space of a store that is not in sync is read. It may have been full.
+const SPACE_INTERVAL: Duration = Duration::from_secs(5);
+
 pub(super) struct Heartbeat {
     pub replicator: Weak<Replicator>,
     pub volume: VolumeId,
@@ -23,6 +26,7 @@ impl Heartbeat {
     /// Runs until the session ends or the backend is removed.
     pub fn run(self, shutdown: &Shutdown) {
         let mut pause = Duration::ZERO;
+        let mut measured = Instant::now();
         while !shutdown.wait(pause)
             && let Some(replicator) = self.replicator.upgrade()
         {
@@ -33,9 +37,26 @@ impl Heartbeat {
             if registry.get(&self.id).is_none() {
                 replicator.probe_now(&self.id);
             }
+            if measured.elapsed() >= SPACE_INTERVAL
+                && registry.voting.filling().contains_key(&self.id)
+            {
+                measured = Instant::now();
+                self.refresh_space(&replicator);
+            }
             let is_up = self.beat(&replicator).is_some();
             pause = if is_up && registry.voting.has_voters() { INTERVAL } else { SLOW_INTERVAL };
         }
+    }
+
+    fn refresh_space(&self, replicator: &Replicator) {
+        let registry = Arc::clone(replicator.registry());
+        let id = self.id.clone();
+        let Some(backend) = registry.get(&id) else { return };
+        replicator.bridge().spawn(async move {
+            if let Ok(Ok(usage)) = tokio::time::timeout(SPACE_INTERVAL, backend.usage()).await {
+                registry.set_usage(&id, usage);
+            }
+        });
     }
 
     fn beat(&self, replicator: &Replicator) -> Option<()> {
