@@ -441,6 +441,13 @@ impl Elector {
                     .as_ref(),
             ),
         };
+        // An election fails for the reason that the obstacle gives.
+        let problem = self.problem().filter(|_| {
+            state == NodeState::Leader
+                || volume
+                    .possible_election(None)
+                    .is_none_or(|election| election.obstacle().is_none())
+        });
         Ok(ClusterNode {
             stores: stores::describe(&volume),
             can_lead: Some(is_electable && obstacle.is_none()),
@@ -452,7 +459,7 @@ impl Elector {
             health: Some(verdict.state),
             epoch: node.leading_epoch().or(Some(node.view().epoch)),
             lag_ms: if state == NodeState::Leader { Some(0) } else { lag_ms },
-            problem: self.problem().or(unhealthy).or_else(|| self.settings.problem()),
+            problem: problem.or(unhealthy).or_else(|| self.settings.problem()),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Starts and stops the parts of a daemon that make it a node of a cluster.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
@@ -81,6 +81,27 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
     Ok((address.map_err(|error| failed(format!("{error}\n{hint}")))?, certificate))
 }
 
+/// Registers the node at `address`. If it replaces a machine that has just died, it waits for that
+/// one's lease to expire.
+fn register_after_namesake(node: &Node, address: SocketAddr) -> Result<()> {
+    let start = Instant::now();
+    let is_dead = |other: &Member| {
+        other.address == address
+            || TcpStream::connect_timeout(&other.address, PEER_INTERVAL).is_err()
+    };
+    loop {
+        let result = node.bridge.block_on(node.register());
+        let is_refused = result.as_ref().is_err_and(|error| error.code == ErrorCode::Usage);
+        if !is_refused
+            || start.elapsed() > node.options.url.lease + SETTLE_TIMEOUT
+            || !node.view().members.get(&node.id).is_some_and(is_dead)
+        {
+            return result;
+        }
+        node.pause(PEER_INTERVAL / 4)?;
+    }
+}
+
 impl ClusterService {
     /// Joins the cluster. If etcd is unreachable, the node joins once it is back.
     pub fn join(
@@ -103,7 +124,7 @@ impl ClusterService {
                 conflict: None,
                 has_store: options.store.is_some(),
             })?;
-            let registered = node.bridge.block_on(node.register());
+            let registered = register_after_namesake(&node, address);
             node.note_lease_result(&registered);
             registered.or_else(
                 |failure| if failure.code == ErrorCode::Busy { Ok(()) } else { Err(failure) },
