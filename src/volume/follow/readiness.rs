@@ -80,12 +80,32 @@ impl Volume {
         )
     }
 
+    /// Describes a store that the leader keeps in sync, but this node cannot use.
+    fn unreachable_member(&self, election: &Election) -> Option<String> {
+        let set = &election.set;
+        let is_member =
+            |id: &BackendId| set.members.iter().any(|store| set.voters.get(store) == Some(id));
+        let down = self
+            .registry
+            .statuses()
+            .into_iter()
+            .find(|one| one.state == BackendState::Down && is_member(&one.id))?;
+        Some(format!(
+            "store \"{}\" is in sync, but unreachable from it ({}); if it lacks the token, \
+             mount it again with --backend URL",
+            down.id, down.last_error
+        ))
+    }
+
     fn backend_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {
         if let Some(election) = self.possible_election(lost) {
             let is_behind = election.sources().len() < election.set.majority();
-            return election.obstacle().or_else(|| {
-                is_behind.then(|| "writes would wait until another store has caught up".to_owned())
-            });
+            return election.obstacle().or_else(|| self.unreachable_member(&election)).or_else(
+                || {
+                    is_behind
+                        .then(|| "writes would wait until another store has caught up".to_owned())
+                },
+            );
         }
         if lost.is_some() {
             return Some(format!(
