@@ -9,6 +9,7 @@ use super::options::Options;
 use crate::backends::{BackendSpec, refuse_overlap};
 use crate::cli::args::mount::Mount;
 use crate::cli::args::path::expand_home;
+use crate::cli::client::mounts;
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::config::{LocalChange, LocalRole};
 use crate::daemon::Sharing;
@@ -32,6 +33,12 @@ fn store_spec(dir: &Path) -> Result<BackendSpec> {
     }
     let path =
         std::path::absolute(expand_home(dir.to_owned())?).map_err(|error| invalid(&error))?;
+    if let Some(mount) = mounts().into_iter().find(|mount| path.starts_with(&mount.mountpoint)) {
+        return Err(invalid(&format!(
+            "it is inside the cairn mount {}",
+            mount.mountpoint.display()
+        )));
+    }
     let url = Url::from_file_path(path).map_err(|()| invalid(&"not a valid path"))?;
     let spec = BackendSpec::parse(url.as_str(), &[]).map_err(|error| invalid(&error.reason))?;
     spec.check_parent().map_err(|error| invalid(&error.reason))?;
