@@ -4,6 +4,8 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::support::{Run, World, free_port, run, skip, wait_until};
 
 /// Returns whether etcd can be run, and otherwise skips the test (a failure in CI).
@@ -20,6 +22,10 @@ pub fn is_installed(test: &str) -> bool {
 pub struct Process(Child);
 
 impl Process {
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).unwrap();
+    }
+
     pub fn start(world: &World, mut command: Command, log: &str) -> Self {
         let log = fs::File::options().create(true).append(true).open(world.path(log)).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);

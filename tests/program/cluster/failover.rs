@@ -159,3 +159,52 @@ fn survivors_name_etcd_and_raise_an_alarm() {
     });
     assert!(!site.cairn("a", &["status"]).stdout.contains("1 below min"));
 }
+
+#[test]
+fn appends_leave_the_leaders_pages_in_place() {
+    let Some(world) = World::mountable("failover::appends") else { return };
+    let Some(site) = Site::start(&world, "failover::appends") else { return };
+    site.init();
+    let a = site.mount("a", "master", &[]);
+    let mut log = File::options().append(true).create(true).open(a.path("log")).unwrap();
+    log.write_all(&[1; 10_000]).and_then(|()| log.write_all(&[1])).unwrap();
+    let cached = || world.run_ok("fincore", &["--noheadings", "--output", "PAGES", &a.text("log")]);
+    for len in 10_002..10_010 {
+        fs::read(a.path("log")).unwrap();
+        let before = log.metadata().unwrap().modified().unwrap();
+        log.write_all(&[1]).unwrap();
+        let after = log.metadata().unwrap();
+        assert!(after.len() == len && after.modified().unwrap() > before);
+        // A page that is loaded again during an append would show zeros in its place.
+        assert_ne!(cached().trim(), "0");
+    }
+}
+
+#[test]
+fn follower_passes_a_base_without_comparing_its_tree() {
+    let Some(world) = World::mountable("failover::base") else { return };
+    let Some(site) = Site::start(&world, "failover::base") else { return };
+    site.init();
+    world.folder("a").set(&["checkpoint.delta_interval_s=3600"]);
+    let a = site.mount("a", "master", &[]);
+    let b = site.mount("b", "worker", &[]);
+    write_synced(&a.path("old"), "data").unwrap();
+    write_synced(&a.path("deleted"), "data").unwrap();
+    // A forwarded command returns when this node has its result.
+    site.cairn("b", &["checkpoint", "--now"]).ok();
+    let comparisons = || {
+        fs::read_to_string(world.path("b/daemon.log"))
+            .unwrap()
+            .matches("comparing the tree")
+            .count()
+    };
+    let before = comparisons();
+    fs::rename(a.path("old"), a.path("new")).unwrap();
+    fs::remove_file(a.path("deleted")).unwrap();
+    site.cairn("b", &["checkpoint", "--base"]).ok();
+    await_file(&b, "new", "data");
+    assert!(!b.path("old").exists() && !b.path("deleted").exists());
+    assert_eq!(comparisons(), before);
+    site.fail_over(a);
+    site.cairn("b", &["fsck", "--deep"]).ok();
+}

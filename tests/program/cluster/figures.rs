@@ -4,15 +4,12 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use super::hosts::summary;
 use super::site::{Site, pause, write_synced};
+use crate::backends::storage_nodes::Node;
 use crate::support::{Mount, PATIENCE, Proxy, Random, World};
 
 const APPENDS: u64 = 200;
-
-fn summary(mut times: Vec<Duration>) -> String {
-    times.sort();
-    format!("{:.1?} (median), {:.1?} (most)", times[times.len() / 2], times[times.len() - 1])
-}
 
 /// Returns the times from the acknowledgement of a write until the follower shows it.
 fn visibility(writer: &Mount<'_>, follower: &Mount<'_>) -> Vec<Duration> {
@@ -69,4 +66,47 @@ fn followers_see_writes_soon_and_add_no_request_to_an_acknowledgement() {
     let _others: Vec<_> =
         (2..=8).map(|number| site.mount(&format!("b{number}"), "worker", &[])).collect();
     append(8);
+}
+
+#[test]
+#[ignore = "measures; scripts/soak cluster"]
+fn three_stores_show_writes_soon() {
+    let Some(world) = World::mountable("figures") else { return };
+    let Some(site) = Site::start(&world, "figures") else { return };
+    let [a, b, _c] = ["a", "b", "c"].map(|node| site.mount_with_store(node));
+    site.await_stores("a", &["in_sync"; 3]);
+    println!("visible with --store after {}", summary(visibility(&a, &b)));
+}
+
+#[test]
+#[ignore = "measures; scripts/soak cluster"]
+fn commit_is_one_request_to_each_voter() {
+    let Some(world) = World::mountable("figures") else { return };
+    let Some(mut site) = Site::start(&world, "figures") else { return };
+    let [x, y, z] = ["x", "y", "z"].map(|name| Node::start(&world, name));
+    let store = Proxy::counting(x.port);
+    site.backend = x.url_by(store.port());
+    let leader = site.mount(
+        "a",
+        "master",
+        &["--backend", &y.url_by(y.port), "--backend", &z.url_by(z.port)],
+    );
+    site.await_stores("a", &["in_sync"; 3]);
+    let revision =
+        || site.etcd.control(&["get", "/", "-w", "json"]).ok().json()["header"]["revision"].clone();
+    let before = revision();
+    let mut log = File::create(leader.path("log")).unwrap();
+    let start = Instant::now();
+    let traffic = store.measure(|| {
+        for _ in 0..APPENDS {
+            log.write_all(&[7; 4096]).and_then(|()| log.sync_all()).unwrap();
+        }
+    });
+    println!(
+        "{} requests to a voter, with heartbeats, for {APPENDS} fsyncs in {:.1?}",
+        traffic.requests,
+        start.elapsed()
+    );
+    assert!(traffic.requests < APPENDS * 3 / 2);
+    assert_eq!(revision(), before);
 }

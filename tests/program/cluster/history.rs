@@ -116,6 +116,13 @@ impl History {
         recent.filter(|write| write.start > time && Some(write.node) != except).last().copied()
     }
 
+    /// Returns the longest time after `since` in which no write was acknowledged.
+    pub fn longest_pause(&self, since: Instant) -> Duration {
+        let all = self.acknowledged.lock().unwrap();
+        let pauses = all.windows(2).filter(|pair| pair[1].end > since);
+        pauses.map(|pair| pair[1].end - pair[0].end.max(since)).max().unwrap_or_default()
+    }
+
     /// Checks what the clients saw so far.
     pub fn check_observations(&self) {
         let all = self.acknowledged.lock().unwrap().clone();

@@ -70,6 +70,16 @@ impl<'w> Network<'w> {
         }
     }
 
+    /// Limits the traffic to `host` to 1 Mbit/s with a queue of a second, or ends that.
+    pub fn set_slow(&self, host: usize, is_slow: bool) {
+        let verb = if is_slow { "add" } else { "delete" };
+        let words = format!(
+            "-n {} qdisc {verb} dev port{host} root tbf rate 1mbit burst 32k latency 1s",
+            namespace("switch")
+        );
+        self.world.run_ok("tc", &words.split(' ').collect::<Vec<_>>());
+    }
+
     pub fn heal(&self) {
         for host in 0..self.hosts {
             self.ip(&format!("-n {} neighbour flush dev eth0 nud all", namespace(host)));

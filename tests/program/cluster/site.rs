@@ -103,6 +103,23 @@ impl<'w> Site<'w> {
         self.world.folder(node).mount_apart(&["--cluster", &self.url(node)]).0
     }
 
+    pub fn mount_with_store(&self, node: &str) -> Mount<'w> {
+        let store = self.world.text(&format!("{node}.store"));
+        self.world.folder(node).mount_apart(&["--cluster", &self.url(node), "--store", &store]).0
+    }
+
+    /// Waits until `node` reports these states for the voting stores.
+    pub fn await_stores(&self, node: &str, expected: &[&str]) {
+        wait_until(&format!("the stores are {expected:?}"), || {
+            self.status(node)["stores"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|store| &store["state"])
+                .eq(expected)
+        });
+    }
+
     /// Ends the leader's term without its consent, and reserves the election for `node`.
     pub fn depose_for(&self, node: &str) {
         let encode = |text: &str| cid::multibase::Base::Base64Pad.encode(text);
