@@ -26,8 +26,7 @@ pub(super) fn writable_voter(backend: &dyn Backend) -> Option<&dyn Voter> {
 }
 
 pub(super) async fn in_time(request: Request<'_>) -> Result<Vote, BackendError> {
-    let late =
-        || BackendError::new(ErrorKind::Unavailable, format!("no response within {DEADLINE:?}"));
+    let late = || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
     tokio::time::timeout(DEADLINE, request).await.map_err(|_| late())?
 }
 

@@ -4,6 +4,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::ballot::{in_time, voter_of};
+use super::liveness::silence;
+use crate::backends::ErrorKind;
 use crate::replication::error::ReplicationError;
 use crate::replication::replicator::Replicator;
 use crate::runtime::Shutdown;
@@ -69,7 +71,12 @@ impl Heartbeat {
         let vote = match replicator.shared.calls.until(down).wait(in_time(request)) {
             Ok(vote) => vote,
             Err(ReplicationError::Backend(error)) => {
-                registry.failed(&self.id, &error);
+                if error.kind != ErrorKind::Timeout {
+                    registry.failed(&self.id, &error);
+                } else if voting.has_voters() && !voting.filling().contains_key(&self.id) {
+                    // Otherwise uploads may be saturating a slow line, and they have their own timeout.
+                    registry.failed(&self.id, &silence());
+                }
                 return Some(());
             }
             Err(_) => return None,
