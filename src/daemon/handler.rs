@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::cluster::forward::UploadTarget;
 use super::cluster::node::Node;
-use super::placement::{Placement, changes_tree, placement};
+use super::placement::{Placement, adds_contents, changes_tree, placement};
 use super::state::DaemonState;
 use crate::admin::as_user;
 use crate::admin::files::access::may_reach;
@@ -21,6 +21,7 @@ use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request};
+use crate::replication::voting::await_backlog;
 use crate::replication::{Level, Policy};
 use crate::types::error::{Failure, PathError, Result, busy, failed};
 use crate::types::{Ino, printable_path};
@@ -130,6 +131,11 @@ impl DaemonState {
         let changes = || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
         if response.is_ok() && self.node().is_some() && changes() {
             let volume = self.volume()?;
+            if adds_contents(message) {
+                await_backlog(&volume.replicator).map_err(|error| {
+                    failed(error).after("the change is made, but a failover could undo it")
+                })?;
+            }
             if changes_tree(message) {
                 self.replicate_tree(&volume)?;
             } else if volume.registry.voting.has_voters()

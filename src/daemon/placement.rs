@@ -61,3 +61,8 @@ pub(super) fn changes_tree(message: &Message) -> bool {
     ];
     groups.iter().any(|group| message.name().starts_with(group))
 }
+
+/// Returns whether a request may leave names whose data is only on this machine.
+pub(super) fn adds_contents(message: &Message) -> bool {
+    matches!(message.name(), "import" | "backup_import" | "snapshot.create")
+}

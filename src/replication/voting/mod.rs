@@ -8,6 +8,7 @@
 //! `rules` performs no I/O. Every node sends a `heartbeat` to each store. The leader's `keeper` drops
 //! the members that are silent, and adds the stores whose `fill` has ended.
 
+mod backlog;
 mod ballot;
 mod fill;
 mod heartbeat;
@@ -19,6 +20,7 @@ mod rules;
 pub(super) mod state;
 pub(super) mod wait;
 
+pub(crate) use self::backlog::await_backlog;
 pub(crate) use self::ballot::Ballot;
 pub(crate) use self::keeper::Keeper;
 pub(crate) use self::rules::{Election, MIN_VOTERS};

@@ -84,6 +84,8 @@ fn versions_that_only_the_dead_store_has_are_rolled_back() {
                 .contains(cid.split_whitespace().next().unwrap())
         });
     }
+    site.cairn("a", &["snapshot", "create", "early"]).fails(1, &["a failover could undo it"]);
+    site.cairn("a", &["snapshot", "rm", "early"]).ok();
     site.cairn("a", &["checkpoint", "--now"]).ok();
     wait_until("the follower has the name", || b.path("new").exists());
     a.kill();

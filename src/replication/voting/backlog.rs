@@ -1,0 +1,28 @@
+//! Waits for the contents that no `close` or `fsync` has waited for, such as imported ones.
+
+use crate::replication::error::Result;
+use crate::replication::replicator::Replicator;
+
+const PAGE: usize = 1024;
+
+/// Returns once a failover would keep the contents that were queued before the call, unless their
+/// policies wait for no backend.
+pub(crate) fn await_backlog(replicator: &Replicator) -> Result<()> {
+    let namespace = &replicator.shared.namespace;
+    let mut after = None;
+    while replicator.registry().voting.has_voters() {
+        let page = namespace.queue_page(after.as_ref(), PAGE)?;
+        let Some((last, _)) = page.last() else { break };
+        after = Some(*last);
+        for (root, _) in &page {
+            let unsettled =
+                namespace.content(root)?.filter(|record| !namespace.db.is_settled(record));
+            if let Some(record) = unsettled
+                && replicator.is_here(root)?
+            {
+                replicator.wait(root, &replicator.machine().policy_of(&record))?;
+            }
+        }
+    }
+    Ok(())
+}
