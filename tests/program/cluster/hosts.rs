@@ -121,7 +121,8 @@ impl<'w> Cluster<'w> {
             format!("grep ^AGE-SECRET {}", self.world.text(IDENTITY)),
         );
         command.args(words).arg("--volume").arg(self.folder(node));
-        run(command, Duration::from_mins(2))
+        // `--wait` takes longer as the volume grows, and fails by itself when it stalls.
+        run(command, Duration::from_mins(if words.contains(&"--wait") { 30 } else { 2 }))
     }
 
     pub fn signal(&self, node: usize, signal: Signal) -> Option<()> {
