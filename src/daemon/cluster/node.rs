@@ -129,7 +129,15 @@ impl Node {
     /// Reads the current view from etcd.
     pub(super) async fn refresh(&self) -> Result<Arc<View>, EtcdError> {
         let known = self.view().revision;
+        let term = self.term.lock().clone();
         let view = Arc::new(self.directory.read().await?);
+        // This read began after the election, so an earlier revision means that etcd has forgotten it.
+        if let Some(checkpointer) = term
+            .filter(|term| view.revision < term.revision)
+            .and_then(|term| term.checkpointer.upgrade())
+        {
+            checkpointer.fence("etcd was restored to a time before this election".to_owned());
+        }
         let mut peers = self.peers.lock();
         // A concurrent read may have been later. Otherwise a lower revision means a restored etcd.
         let now = self.view().revision;

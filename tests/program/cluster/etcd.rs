@@ -78,6 +78,23 @@ impl<'w> Etcd<'w> {
         wait_until("etcd is healthy", || self.control(&["endpoint", "health"]).code == 0);
     }
 
+    /// Replaces the member's data with a snapshot.
+    pub fn restore(&mut self, snapshot: &str) {
+        self.kill();
+        fs::remove_dir_all(self.world.path("only.etcd")).unwrap();
+        let peer = format!("http://127.0.0.1:{}", self.peer_port);
+        let words = [
+            "snapshot",
+            "restore",
+            snapshot,
+            "--name=only",
+            &format!("--initial-cluster=only={peer}"),
+            &format!("--initial-advertise-peer-urls={peer}"),
+        ];
+        self.world.run_ok("etcdctl", &words);
+        self.restart();
+    }
+
     pub fn kill(&mut self) {
         self.process = None;
     }

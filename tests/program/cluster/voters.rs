@@ -172,3 +172,24 @@ fn full_store_returns_once_it_has_space() {
     world.run_ok("mount", &["-o", "remount,size=2g", &world.text("c.store")]);
     site.await_stores("a", &IN_SYNC);
 }
+
+#[test]
+fn leader_is_elected_again_when_etcd_returns_to_its_earlier_term() {
+    let Some(world) = World::mountable("voters::earlier_term") else { return };
+    let Some(mut site) = Site::start(&world, "voters::earlier_term") else { return };
+    let [a, _b, c] = three(&site);
+    site.etcd.control(&["snapshot", "save", "etcd.db"]).ok();
+    let first = site.status("a")["epoch"].clone();
+    let leads_anew = |site: &Site<'_>| {
+        let status = site.status("a");
+        status["epoch"] != first && status["leader"] == "a"
+    };
+    site.depose_for("a");
+    wait_until("it is elected under the same lease", || leads_anew(&site));
+    site.await_stores("a", &IN_SYNC);
+    site.etcd.restore("etcd.db");
+    c.kill();
+    wait_until("writes continue without the store", || {
+        write_synced(&a.path("file"), "data").is_ok()
+    });
+}
