@@ -184,6 +184,10 @@ fn leader_is_elected_again_when_etcd_returns_to_its_earlier_term() {
         let status = site.status("a");
         status["epoch"] != first && status["leader"] == "a"
     };
+    // An expiring lease must not bring the restored revision up to that of the election.
+    for _ in 0..10 {
+        site.etcd.control(&["put", "/other", "value"]).ok();
+    }
     site.depose_for("a");
     wait_until("it is elected under the same lease", || leads_anew(&site));
     site.await_stores("a", &IN_SYNC);
