@@ -1,4 +1,4 @@
-//! What a storage node remembers of a cluster: the newest leader, and the in-sync set.
+//! A storage node's durable cluster state: the newest leader, and the in-sync set.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -53,7 +53,7 @@ pub(crate) trait TreeReader {
 pub(crate) enum Scope<'s> {
     /// Whatever is newer than the tree.
     Newer,
-    /// What the leader's in-sync set has.
+    /// The changes that the leader's whole in-sync set has.
     UpTo(&'s Watermark),
     /// All of it, even in place of a newer tree. The backends are fenced members of that set.
     InSync,

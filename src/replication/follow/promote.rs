@@ -31,7 +31,7 @@ impl Follower {
     /// latest content reached no backend. `is_complete` says that every backend was surveyed.
     ///
     /// If the previous writer waited for an in-sync set, `absent_voters` names the minority that was
-    /// not surveyed. What only they have was never acknowledged, and is rolled back too.
+    /// not surveyed. Content that only they have was never acknowledged, and is rolled back too.
     ///
     /// A crash before the last step leaves a follower's tree that the next update replaces.
     pub fn promote(

@@ -46,7 +46,7 @@ struct Etcd {
 struct Leader {
     roster: Roster,
     writes: Writes,
-    /// What each store has confirmed.
+    /// The writes that each store has confirmed.
     stored: BTreeMap<Uuid, Writes>,
     filled: Stores,
     /// The requests that the last proposal still needs, last first. `None` stands for etcd.

@@ -53,7 +53,7 @@ impl Election {
     }
 }
 
-/// What the leader observes of the stores.
+/// The leader's observations of the stores.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     /// Those that respond and accept writes.

@@ -1,4 +1,4 @@
-//! What one session knows about the voters.
+//! A session's state of the voters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -182,7 +182,8 @@ impl<'w> Cluster<'w> {
             });
             let mut clients = Vec::new();
             for node in NODES {
-                let (writes, reads) = (cluster.mountpoint(node), cluster.mountpoint(node));
+                let writes = cluster.mountpoint(node);
+                let reads = cluster.mountpoint(node);
                 clients.push(scope.spawn(move || history.write(node, &writes)));
                 clients.push(scope.spawn(move || history.read(node, &reads)));
             }

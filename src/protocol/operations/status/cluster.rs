@@ -71,7 +71,7 @@ pub(crate) struct ClusterStore {
     /// Its backend id.
     pub backend: String,
     pub state: StoreState,
-    /// What keeps it from being in sync.
+    /// The reason why it is not in sync.
     pub problem: Option<String>,
 }
 
