@@ -175,3 +175,22 @@ fn uncommitted_writes_advance_change_counter() {
         assert!(world.vfs().changes() > before);
     }
 }
+
+#[test]
+fn wait_for_eviction_outlasts_a_commit_that_starts_late() {
+    let mut world =
+        TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20);
+    world.cache_budget = Some(64 * MIB);
+    world.reopen();
+    let (ino, handle) = make(&world, "file");
+    let vfs = world.vfs();
+    vfs.write(handle, 0, b"data").unwrap();
+    let node = vfs.shared.nodes.get(ino).unwrap();
+    let delay = node.state.read();
+    for _ in 0..100 {
+        assert!(vfs.write.backpressure.awaits_eviction(1 << 60).unwrap());
+        vfs.shared.store.looked(true);
+    }
+    drop(delay);
+    wait_until(|| !node.state.read().is_dirty());
+}

@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self, Receiver};
 
-use super::commit::Committer;
-use super::commit_queue::CommitQueue;
-use crate::metadata::Database;
+use super::commit_queue::{CommitOutcome, CommitQueue};
+use crate::metadata::{Database, Tree};
 use crate::replication::Replicator;
 use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
@@ -22,7 +23,7 @@ use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::VfsError;
-use crate::vfs::node::NodeTable;
+use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
 use crate::vfs::shared::Shared;
 
@@ -53,6 +54,8 @@ struct Round {
     least_used: u64,
     /// When the first of them began.
     shrank_at: Instant,
+    /// The commits that it has requested and that have not ended.
+    commits: Vec<Receiver<CommitOutcome>>,
     /// The contents of the replication queue at its start that are still there.
     queued: Vec<Cid>,
     /// When they were last worked on, and the evictor's passes until then.
@@ -62,23 +65,23 @@ struct Round {
 
 component! {
     /// The wait for eviction, which all writers share.
-    pub(crate) struct Backpressure(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
+    pub(crate) struct Backpressure(shared: &Shared, base: &Base) {
         is_waiting: AtomicBool = AtomicBool::default(),
         state: Mutex<State> = Mutex::default(),
         db: Arc<Database> = Arc::clone(&shared.namespace.db),
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         commit_queue: Arc<CommitQueue> = Arc::clone(&shared.commit_queue),
         budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
         locks: Arc<FileLocks> = Arc::clone(&base.locks),
-        committer: Arc<Committer> = Arc::clone(committer),
     }
 }
 
 impl Backpressure {
     /// Returns whether a write of `bytes` should wait for eviction, and advances that wait.
-    fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
+    pub fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
         if !self.store.is_short_of_disk(bytes, self.budget.owed_bytes())? {
             if bytes > 0 && self.is_waiting.swap(false, Ordering::Relaxed) {
                 self.state.lock().round = None;
@@ -103,7 +106,10 @@ impl Backpressure {
             let queues = queues.lock();
             while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
             drop(queues);
-            if !round.queued.is_empty() || self.locks.has_busy_files() {
+            // A failure is latched in its file.
+            round.commits.retain_mut(|commit| commit.try_recv() == Err(TryRecvError::Empty));
+            if !round.commits.is_empty() || !round.queued.is_empty() || self.locks.has_busy_files()
+            {
                 round.busy_at = Instant::now();
                 round.passes = passes;
             }
@@ -130,14 +136,31 @@ impl Backpressure {
             return Ok(false);
         }
         let queued = queues.lock().all_in_hand();
-        state.round =
-            Some(Round { number, least_used, shrank_at, queued, busy_at: Instant::now(), passes });
-        drop(state);
-        for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
-            self.committer.commit_later(node);
-        }
-        self.commit_queue.expedite();
+        let commits = self.commit_dirty_files();
+        state.round = Some(Round {
+            number,
+            least_used,
+            shrank_at,
+            commits,
+            queued,
+            busy_at: Instant::now(),
+            passes,
+        });
         Ok(true)
+    }
+
+    /// Requests a commit of each dirty file that has a name. The caller may hold the lock of one.
+    fn commit_dirty_files(&self) -> Vec<Receiver<CommitOutcome>> {
+        let is_dirty = |node: &&Arc<Node>| {
+            node.pending.get().is_some()
+                && !self.tree.inode(node.ino).is_ok_and(|row| row.nlink == 0)
+        };
+        let commit = |node| {
+            let (done, ended) = oneshot::channel();
+            self.commit_queue.push(node, Some(done));
+            ended
+        };
+        self.nodes.all().iter().filter(is_dirty).map(commit).collect()
     }
 
     /// Inside `DemandFetch::with_fetched`, aborts the work while a write of `bytes` should wait for

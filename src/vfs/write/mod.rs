@@ -53,7 +53,7 @@ impl WritePath {
         let committer = Committer::new(shared, base, &builder, &hasher, &flusher);
         let patcher = Patcher::new(shared, base, &flusher);
         Self {
-            backpressure: Backpressure::new(shared, base, &committer),
+            backpressure: Backpressure::new(shared, base),
             sealer: Sealer::new(shared, base, &committer),
             interval: IntervalFlush::new(shared, base, &flusher, &committer, &patcher),
             recovery: CrashRecovery::new(shared, base, &flusher, &committer),

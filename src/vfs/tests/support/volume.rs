@@ -97,6 +97,8 @@ pub struct TestVolume {
     bridge: Bridge,
     pub clock: Arc<TickingClock>,
     pub options: VfsOptions,
+    /// Makes the store a cache when it is next opened.
+    pub cache_budget: Option<u64>,
     disk: Disk,
     /// An optional backend in addition to the local store. Waits for its replicas have a zero
     /// deadline.
@@ -134,6 +136,7 @@ impl TestVolume {
                 cached_directories: 64,
                 volume_dir: b"/volume".to_vec(),
             },
+            cache_budget: None,
             disk,
             backend: None,
             open: None,
@@ -205,8 +208,12 @@ impl TestVolume {
         let namespace = Arc::new(Namespace::open(engine.clone(), clock.now()).unwrap());
         engine.persist().unwrap();
         let index = Arc::new(EngineIndex { engine });
-        let options =
-            StoreOptions { pack_bytes: 128 << 10, cache_bytes: 64 << 10, ..Default::default() };
+        let options = StoreOptions {
+            pack_bytes: 128 << 10,
+            cache_bytes: 64 << 10,
+            budget: self.cache_budget,
+            ..Default::default()
+        };
         let store = Arc::new(match &self.disk {
             Disk::Simulated(disk, _) => {
                 let disk = Arc::new(disk.clone());
