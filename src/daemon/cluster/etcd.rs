@@ -76,7 +76,7 @@ impl Etcd {
     }
 
     async fn call(&self, path: &str, body: Value) -> Result<Value, EtcdError> {
-        Ok(self.members.call(path, &body, None).await?.value)
+        Ok(self.members.call(path, &body).await?.1)
     }
 
     /// Learns the addresses of the members that the cluster's URL does not name.
@@ -121,9 +121,8 @@ impl Etcd {
             "success": changes.iter().map(request).collect::<Vec<_>>(),
             "failure": changes.iter().map(read_back).collect::<Vec<_>>(),
         });
-        let probe = changes.first().map(read);
-        let Reply { value, is_repeated } =
-            self.members.call("kv/txn", &body, probe.as_ref()).await?;
+        let probe = changes.first().map(read).unwrap_or_default();
+        let Reply { value, is_repeated } = self.members.transact(&body, &probe).await?;
         // An attempt whose response was lost may have applied the changes.
         let is_applied = |(index, change): (usize, &Change)| {
             change.has_led_to(&value["responses"][index]["response_range"]["kvs"][0])

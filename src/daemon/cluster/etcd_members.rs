@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
@@ -16,11 +18,10 @@ use crate::backends::http_client::{self, TransportFailure};
 use crate::types::Secret;
 use crate::types::error::{Result, usage};
 
-/// Timeouts of a request to one member, in the first and second round over all members. The first is
-/// short, because a lease must outlast a member that hangs.
-const TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
-/// etcd checks passwords with bcrypt.
-const AUTHENTICATE_TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The time in which an unanswered request is sent to every member. While etcd's leader hangs, so do
+/// the requests that the others pass on to it, and only a new request reaches its successor.
+const ROUND: Duration = Duration::from_secs(1);
 const MAX_ADVERTISED: usize = 9;
 const NO_GATEWAY: &str = "it has no JSON gateway; if it is started with --config-file, add \
                           `enable-grpc-gateway: true` there";
@@ -190,7 +191,7 @@ impl Members {
         let describe = |(user, password): &(String, Secret)| json!({ "name": user, "password": password.expose() });
         let Some(body) = self.credentials.lock().as_ref().map(describe) else { return Ok(()) };
         let request = self.request(member, "auth/authenticate", &body);
-        let login = match send(request.timeout(AUTHENTICATE_TIMEOUT)).await {
+        let login = match send(request.timeout(TIMEOUT)).await {
             Err(EtcdError::Refused(text)) if text.contains("not enabled") => Login::NotNeeded,
             reply => {
                 let token =
@@ -260,45 +261,71 @@ impl Members {
         Ok(())
     }
 
-    /// Sends a request to each member in turn, until one accepts it. The range `probe` is read
-    /// first, so that a change is not sent to a member of another cluster.
-    pub async fn call(
-        &self,
-        path: &str,
-        body: &Value,
-        probe: Option<&Value>,
-    ) -> Result<Reply, EtcdError> {
-        let endpoints = self.endpoints.lock().clone();
+    /// Sends a request that may be repeated to one member after another, without waiting for those
+    /// that are silent. Returns the first member that accepts it, and its reply.
+    pub async fn call(&self, path: &str, body: &Value) -> Result<(Url, Value), EtcdError> {
+        let endpoints = &self.endpoints.lock().clone();
+        let count = endpoints.len();
         let first = self.preferred.load(Ordering::Relaxed);
+        let attempt = |index: usize| async move {
+            (index, self.call_member(&endpoints[index], TIMEOUT, path, body).await)
+        };
+        let start = Instant::now();
+        let mut pending = FuturesUnordered::new();
         let mut strangers = HashMap::new();
         let mut cause = String::new();
-        let mut is_repeated = false;
-        for timeout in TIMEOUTS {
-            let mut refusal = None;
-            for index in (first..first + endpoints.len()).map(|index| index % endpoints.len()) {
-                let member = &endpoints[index];
-                let attempt = async {
-                    if let Some(probe) = probe {
-                        let value = self.call_member(member, timeout, "kv/range", probe).await?;
-                        self.check_cluster(member, &value, &mut strangers)?;
-                    }
-                    let value = self.call_member(member, timeout, path, body).await?;
-                    self.check_cluster(member, &value, &mut strangers).map(|()| value)
-                };
-                match attempt.await {
-                    Ok(value) => return Ok(Reply { value, is_repeated }),
-                    Err(EtcdError::Unreachable(text)) if index == 0 => {
-                        cause = format!("{}: {text}", member.authority());
-                    }
-                    Err(EtcdError::Unreachable(_)) => {}
-                    Err(refused) => refusal = refusal.or(Some(refused)),
-                }
-                is_repeated = true;
-                self.preferred.store(index + 1, Ordering::Relaxed);
+        let mut refusal = None;
+        let mut sent = 0;
+        let mut is_overdue = false;
+        loop {
+            let repeats =
+                refusal.is_none() && start.elapsed() < TIMEOUT && (is_overdue || sent < 2 * count);
+            if sent < count || repeats {
+                pending.push(attempt((first + sent) % count));
+                sent += 1;
             }
-            refusal.map_or(Ok(()), Err)?;
+            let next = tokio::time::timeout(ROUND / count as u32, pending.next()).await;
+            is_overdue = next.is_err();
+            let Ok(next) = next else { continue };
+            let Some((index, reply)) = next else {
+                return Err(refusal.unwrap_or(EtcdError::Unreachable(cause)));
+            };
+            let member = &endpoints[index];
+            match reply.and_then(|value| {
+                self.check_cluster(member, &value, &mut strangers).map(|()| value)
+            }) {
+                Ok(value) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok((member.clone(), value));
+                }
+                Err(EtcdError::Unreachable(text)) if index == 0 => {
+                    cause = format!("{}: {text}", member.authority());
+                }
+                Err(EtcdError::Unreachable(_)) => {}
+                Err(refused) => refusal = refusal.or(Some(refused)),
+            }
         }
-        Err(EtcdError::Unreachable(cause))
+    }
+
+    /// Sends a transaction to one member at a time. That member has just read the range `probe`, so
+    /// it has a quorum and belongs to the right cluster.
+    pub async fn transact(&self, body: &Value, probe: &Value) -> Result<Reply, EtcdError> {
+        let mut retries = self.endpoints.lock().len();
+        let mut is_repeated = false;
+        loop {
+            let (member, _) = self.call("kv/range", probe).await?;
+            let timeout = if is_repeated { TIMEOUT } else { ROUND };
+            match self.call_member(&member, timeout, "kv/txn", body).await {
+                Ok(value) => {
+                    self.check_cluster(&member, &value, &mut HashMap::new())?;
+                    return Ok(Reply { value, is_repeated });
+                }
+                Err(error) if retries == 0 => return Err(error),
+                Err(_) => retries -= 1,
+            }
+            is_repeated = true;
+            self.preferred.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Starts a streamed response from the member that responded last.

@@ -12,10 +12,13 @@ use serde_json::Value;
 use super::etcd::{Process, member_arguments};
 use super::history::History;
 use super::network::{Network, address};
-use super::site::write_synced;
+use super::site::{pause, write_synced};
 use crate::support::{IDENTITY, Run, World, detach, run, wait_until};
 
 pub const NODES: Range<usize> = 0..3;
+
+/// Each status is a process and a request to every node, which must not starve them.
+const POLL_MS: usize = 150;
 
 pub struct Cluster<'w> {
     pub world: &'w World,
@@ -94,7 +97,7 @@ impl<'w> Cluster<'w> {
             &url(host, 2380),
             &all,
         );
-        command.args(["--initial-cluster-state", state]);
+        command.args(["--initial-cluster-state", state, "--pre-vote"]);
         self.etcd.insert(host, Process::start(self.world, command, &format!("e{host}.log")));
     }
 
@@ -143,6 +146,7 @@ impl<'w> Cluster<'w> {
     pub fn settle(&self) -> usize {
         let mut leader = None;
         wait_until("one node leads and the others follow", || {
+            pause(POLL_MS);
             let status = self.cairn(0, &["--json", "cluster", "status"]).ok().json();
             let nodes = status["nodes"].as_array().unwrap();
             let is_current = |node: &&Value| {
