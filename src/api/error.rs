@@ -168,7 +168,9 @@ impl From<Error> for Problem {
             ErrorCode::Changed => ProblemCode::Changed,
             ErrorCode::Denied => ProblemCode::Forbidden,
         };
-        Self::new(code, failure)
+        let hint =
+            failure.hint().filter(|_| code == ProblemCode::Busy).unwrap_or(code.hint()).to_owned();
+        Self::new(code, failure).hint(hint)
     }
 }
 
@@ -204,6 +206,12 @@ mod tests {
         assert_eq!(Problem::from(Failure::from(error.clone())).status, 409);
         let problem = Problem::from(error);
         assert_eq!((problem.status, problem.hint.as_str()), (409, "run it elsewhere"));
+    }
+
+    #[test]
+    fn busy_error_keeps_its_own_hint() {
+        let error = crate::types::error::busy("there is no leader\nhint: see the cluster's status");
+        assert_eq!(Problem::from(error).hint, "see the cluster's status");
     }
 
     #[test]
