@@ -8,6 +8,7 @@ use super::finding::{Check, Finding};
 use super::host::CLOCK_FIX;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
+use crate::backends::peer::members::node_of;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, public_warning};
 use crate::protocol::operations::status::safety::Safety;
 use crate::protocol::operations::status::volume::Location;
@@ -71,6 +72,29 @@ fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
     }
 }
 
+/// Checks the store of a cluster's node, which admits only the cluster's mounts.
+fn check_node_store(name: &str, node: &str, daemon: Option<&Location>) -> Finding {
+    let check = Check(name);
+    let Some(daemon) = daemon else {
+        return check.warning(
+            "not checked, because only a mount in its cluster reaches it",
+            "mount the volume with --cluster",
+        );
+    };
+    let fix = format!(
+        "check the mount and the disk of node \"{node}\"; see {}",
+        Suggestion::cairn("cluster status")
+    );
+    match daemon.state {
+        BackendState::Down => check.problem(format!("unreachable: {}", daemon.last_error), fix),
+        BackendState::Full => check.problem("full", fix),
+        BackendState::Degraded | BackendState::ReadOnly if !daemon.last_error.is_empty() => {
+            check.warning(daemon.last_error.clone(), fix)
+        }
+        _ => check.ok("reachable from the mount"),
+    }
+}
+
 /// Checks one backend. `known` is its entry in the volume's status.
 fn check_backend(
     spec: &BackendSpec,
@@ -82,6 +106,9 @@ fn check_backend(
     let is_marked = known.is_some_and(|known| known.is(|one| one.read_only));
     let read_only = is_marked || spec.is_read_only();
     let daemon = known.filter(|_| is_mounted);
+    if let Some(node) = node_of(&spec.url) {
+        return check_node_store(&name, node, daemon);
+    }
     let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }, keys.clone())
     {
         Ok(probed) => probed,
