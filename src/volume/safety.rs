@@ -335,7 +335,15 @@ impl Assessor {
         }
 
         let total_files = stats.files.max(coverage.files(|_| true));
+        let set = self.registry.voting.known().unwrap_or_default();
+        let markers = self.registry.markers();
         let cover = |backend: &Candidate| {
+            // Without a leader, nothing updates the records of a voter that was wiped or is behind.
+            let voter =
+                set.voters.iter().find(|(_, id)| **id == backend.id).map(|(store, _)| store);
+            let is_lost = backend.given_up
+                || voter.zip(markers.get(&backend.id)).is_some_and(|(voter, found)| voter != found);
+
             let has = |holders: &Holders| {
                 holders.copies.iter().any(|copy| copy.trusted && copy.id == backend.id)
             };
@@ -349,9 +357,10 @@ impl Assessor {
                     .map(|at| humantime::format_rfc3339_seconds(at.to_system()).to_string()),
                 complete: lacks == 0
                     && checkpoint
-                    && !backend.given_up
+                    && !is_lost
+                    && voter.is_none_or(|store| set.members.contains(store))
                     && !being_checked.contains(&backend.id),
-                files: if backend.given_up { 0 } else { total_files - lacks },
+                files: if is_lost { 0 } else { total_files - lacks },
                 total_files,
                 checkpoint,
             }

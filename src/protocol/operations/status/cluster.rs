@@ -80,6 +80,7 @@ impl ClusterStore {
     pub fn remark(&self) -> Option<String> {
         let state = match self.state {
             StoreState::InSync => return None,
+            StoreState::Behind if self.problem.is_some() => "is behind",
             StoreState::Behind => "is catching up",
             StoreState::Joining => "votes once it is filled",
             StoreState::Unreachable => "is unreachable",
