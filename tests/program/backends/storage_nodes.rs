@@ -260,3 +260,36 @@ fn nodes_are_listed_queried_and_recovered_over_http() {
     assert_eq!(check()["answers"], true);
     ask(Method::POST, "/api/nodes/n9/recover").is(404, "not_found");
 }
+
+#[test]
+fn node_refuses_an_earlier_leader_after_a_restart() {
+    const CID: &str = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
+    let world = World::new();
+    let mut node = Node::start(&world, "n");
+    let port = node.port;
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let send = |epoch: u64, method: &str, path: &str, body: &str| {
+        let id = uuid::Uuid::from_u128;
+        let term =
+            serde_json::json!({ "volume": id(9), "epoch": epoch, "session": id(epoch.into()) });
+        let request = http_client()
+            .request(method.parse().unwrap(), format!("http://127.0.0.1:{port}/v1/{path}"));
+        let request =
+            request.bearer_auth(TOKEN).header("cairn-term", term.to_string()).body(body.to_owned());
+        runtime.block_on(async { request.send().await }).unwrap().status()
+    };
+    assert!(send(2, "POST", "votes", "null").is_success());
+    node.kill();
+    node.up();
+    for (method, path, body) in [
+        ("POST", "votes", "null"),
+        ("PUT", "journal/record", "data"),
+        ("POST", "trim", "record"),
+        ("PUT", "names/head", CID),
+        ("DELETE", "names/head", ""),
+        ("POST", "delete", CID),
+    ] {
+        assert_eq!(send(1, method, path, body), 409, "{method} {path}");
+        assert!(send(2, method, path, body).is_success(), "{method} {path}");
+    }
+}

@@ -3,11 +3,12 @@
 use std::fs::{self, File};
 use std::io::Write;
 
+use reqwest::Method;
 use serde_json::json;
 
 use super::site::{Site, assert_read_only, await_file, write_synced};
 use crate::backends::storage_nodes::Node;
-use crate::support::{Mount, Mounted, Random, World, skip, wait_until};
+use crate::support::{HttpMount, Mount, Mounted, Random, World, skip, token, wait_until};
 
 const IN_SYNC: [&str; 3] = ["in_sync"; 3];
 
@@ -32,7 +33,11 @@ fn node_that_missed_writes_leads_with_them_although_etcd_forgot() {
     let Some(world) = World::mountable("voters::missed") else { return };
     let Some(site) = Site::start(&world, "voters::missed") else { return };
     let [a, b, c] = three(&site);
+    let reachable =
+        || site.cairn("a", &["doctor"]).stdout.matches("reachable from the mount").count();
+    assert_eq!(reachable(), 3);
     kill(&site, "c", c);
+    wait_until("doctor misses a store", || reachable() == 2);
     write_synced(&a.path("large"), large(1)).unwrap();
     fs::write(a.path("closed"), "data").unwrap();
     site.await_stores("a", &["in_sync", "in_sync", "unreachable"]);
@@ -121,6 +126,11 @@ fn wiped_store_has_no_vote_and_force_ends_the_voting() {
     fs::remove_dir_all(world.path("c.store")).unwrap();
     let _c = site.mount_with_store("c");
     site.cairn("b", &["cluster", "promote"]).fails(4, &["no majority"]);
+    wait_until("the wiped store counts for nothing", || {
+        let status = site.cairn("b", &["--json", "status"]).json();
+        let mut backends = status["safety"]["backends"].as_array().unwrap().iter();
+        backends.any(|one| one["id"] == "c" && one["files"] == 0 && one["complete"] == false)
+    });
     site.cairn("b", &["cluster", "promote", "--force"]).ok();
     write_synced(&b.path("after"), "more").unwrap();
     site.cairn("b", &["cluster", "leave", "--node", "a"]).ok();
@@ -195,5 +205,76 @@ fn leader_is_elected_again_when_etcd_returns_to_its_earlier_term() {
     c.kill();
     wait_until("writes continue without the store", || {
         write_synced(&a.path("file"), "data").is_ok()
+    });
+}
+
+#[test]
+fn write_through_one_follower_is_seen_by_a_strong_read_on_the_other() {
+    let Some(world) = World::mountable("voters::strong") else { return };
+    let Some(site) = Site::start(&world, "voters::strong") else { return };
+    let _a = site.mount_with_store("a");
+    site.await_states("a", &["leader"]);
+    let nodes = ["b", "c"].map(|node| {
+        let volume = world.folder(node);
+        let store = world.text(&format!("{node}.store"));
+        let (mount, _) = volume.mount_apart(&[
+            "--cluster",
+            &site.url(node),
+            "--store",
+            &store,
+            "--http",
+            "127.0.0.1:0",
+        ]);
+        let http = HttpMount::of(&volume, mount);
+        // The nodes share their tokens, and each client creates one of this name.
+        volume.cairn(&["token", "rm", "viewer"]).ok();
+        (http, token(&volume, node, "admin"))
+    });
+    site.await_stores("a", &IN_SYNC);
+    for round in 0..12 {
+        let path = format!("/api/files/f{round}");
+        let text = round.to_string().repeat(if round % 3 == 0 { 1 << 21 } else { 1 });
+        let (writer, secret) = &nodes[round % 2];
+        assert_eq!(writer.by(secret, Method::PUT, &path, &text).status, 201);
+        let (reader, secret) = &nodes[1 - round % 2];
+        let bearer = format!("Bearer {secret}");
+        let headers = [("authorization", bearer.as_str()), ("cairn-consistency", "latest")];
+        assert!(reader.ask(Method::GET, &path, &headers, "").body == text, "round {round}");
+    }
+}
+
+#[test]
+fn wiped_machine_rejoins_before_its_lease_has_expired() {
+    let Some(world) = World::mountable("voters::namesake") else { return };
+    let Some(mut site) = Site::start(&world, "voters::namesake") else { return };
+    let a = site.mount_with_store("a");
+    let _b = site.mount_with_store("b");
+    site.settings = "&lease=15".to_owned();
+    let c = site.mount_with_store("c");
+    site.await_stores("a", &IN_SYNC);
+    write_synced(&a.path("file"), large(1)).unwrap();
+    c.kill();
+    for name in ["c", "c.store"] {
+        fs::remove_dir_all(world.path(name)).unwrap();
+    }
+    let c = site.mount_with_store("c");
+    await_file(&c, "file", large(1));
+    site.await_stores("c", &IN_SYNC);
+}
+
+#[test]
+fn follower_without_a_voters_token_is_no_successor() {
+    let Some(world) = World::mountable("voters::token") else { return };
+    let Some(mut site) = Site::start(&world, "voters::token") else { return };
+    let stores = ["x", "y", "z"].map(|name| Node::start(&world, name));
+    let urls: Vec<_> = stores.iter().map(|store| store.url_by(store.port)).collect();
+    site.backend.clone_from(&urls[0]);
+    let _a = site.mount("a", "master", &["--backend", &urls[1], "--backend", &urls[2]]);
+    site.await_stores("a", &IN_SYNC);
+    let _b = site.mount("b", "worker", &["--backend", &urls[1]]);
+    wait_until("the store is named", || {
+        let follower = &site.status("a")["nodes"][1];
+        follower["can_lead"] == false
+            && follower["obstacle"].as_str().is_some_and(|text| text.contains("--backend URL"))
     });
 }
