@@ -102,8 +102,7 @@ pub(super) fn open_flags(opened: Opened) -> FopenFlags {
     let mut flags = FopenFlags::empty();
     flags.set(FopenFlags::FOPEN_KEEP_CACHE, opened.keeps_pages);
     flags.set(FopenFlags::FOPEN_NOFLUSH, !opened.needs_flush);
-    // This makes the kernel refuse a shared mapping, through which a program could overwrite.
-    flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.may_only_append);
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.is_direct);
     flags
 }
 

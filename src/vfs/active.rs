@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
 
-use super::appends::Appends;
+use super::appends::{Appends, may_grow};
 use super::caller::Caller;
 use super::error::{Result, VfsError};
 use super::filesystem::Vfs;
@@ -41,6 +42,7 @@ pub(crate) struct ActiveVfs {
     /// On a mount whose tree other machines change: each file's version and ctime at its last open.
     opened: Option<Cache<Ino, (u64, Timestamp)>>,
     appends: Option<Appends>,
+    allows_direct_io: AtomicBool,
 }
 
 impl ActiveVfs {
@@ -51,6 +53,7 @@ impl ActiveVfs {
             current: Arc::new(RwLock::new(vfs)),
             opened,
             appends: is_shared.then(Appends::new),
+            allows_direct_io: AtomicBool::default(),
         })
     }
 
@@ -111,13 +114,29 @@ impl ActiveVfs {
         Entry { ino, record, times }
     }
 
+    fn is_direct(&self, id: HandleId) -> bool {
+        let vfs = self.get();
+        if !self.allows_direct_io.load(Ordering::Relaxed) {
+            // This makes the kernel refuse a shared mapping, through which a program could overwrite.
+            return vfs.files.may_only_append(id);
+        }
+        let Ok(ino) = vfs.shared.handles.get(id).map(|handle| handle.node.ino) else { return true };
+        if vfs.base.access.refuse_fenced().is_ok() {
+            // Here the mapping succeeds, so its pages must be neither read nor stored.
+            return vfs.base.inodes.flags(ino).map_or(true, |flags| flags.append_only);
+        }
+        vfs.attributes
+            .get(ino)
+            .map_or(true, |record| may_grow(ino, &record, vfs.shared.clock.now()))
+    }
+
     fn opened(&self, id: HandleId) -> Opened {
         let vfs = self.get();
         Opened {
             id,
             keeps_pages: self.keeps_pages(id),
             needs_flush: vfs.close_waits(id),
-            may_only_append: vfs.files.may_only_append(id),
+            is_direct: self.is_direct(id),
         }
     }
 
@@ -178,6 +197,10 @@ fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
 impl Operations for ActiveVfs {
     fn is_shared(&self) -> bool {
         self.opened.is_some()
+    }
+
+    fn allow_direct_io(&self) {
+        self.allows_direct_io.store(true, Ordering::Relaxed);
     }
 
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
@@ -346,7 +369,7 @@ impl Operations for ActiveVfs {
                     id,
                     keeps_pages: false,
                     needs_flush: false,
-                    may_only_append: false,
+                    is_direct: false,
                 }),
                 Step::Wait(wait) => Step::Wait(wait),
             })
@@ -369,6 +392,9 @@ impl Operations for ActiveVfs {
 
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
         if let Some(appends) = &self.appends {
+            if mode.is_mapped && self.get().files.may_only_append(at.handle) {
+                return Response::Ready(Err(Errno::PERM.into()));
+            }
             appends.note_write(at.ino, at.offset, data.len());
         }
         let vfs = Arc::clone(&self.get());

@@ -4,18 +4,29 @@
 //! an append, a reader can load the last page again before the write arrives here. The file then
 //! grows over the zeros at the end of that page (`fuse_fill_write_pages` unlocks it early). The
 //! kernel must therefore not learn of an mtime that only its own appends have changed.
+//!
+//! After another machine's append, the kernel raises the size before it drops the pages
+//! (`fuse_change_attributes`), and a second thread can read the same zeros in between. No reply
+//! prevents that, so files that [`may_grow`] bypass the page cache.
 
 use std::time::{Duration, Instant};
 
 use quick_cache::sync::Cache;
 
 use crate::metadata::InodeRecord;
-use crate::types::Ino;
+use crate::types::{Ino, Timestamp};
 
 const TRACKED_FILES: usize = 16_384;
 const MIN_PAGE_BYTES: u64 = 4096;
 /// How long after an append the next one is expected. The kernel caches no attributes meanwhile.
 const QUIET: Duration = Duration::from_mins(1);
+
+/// A file that is unchanged for this long is worth caching.
+const SETTLED_S: i64 = 24 * 3600;
+
+pub(super) fn may_grow(ino: Ino, record: &InodeRecord, now: Timestamp) -> bool {
+    !ino.is_frozen() && now.seconds.saturating_sub(record.mtime.seconds) < SETTLED_S
+}
 
 #[derive(Clone, Copy)]
 struct Tracked {

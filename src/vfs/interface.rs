@@ -77,7 +77,8 @@ pub(crate) struct Opened {
     pub keeps_pages: bool,
     /// A close may have to wait or report an error.
     pub needs_flush: bool,
-    pub may_only_append: bool,
+    /// Reads and writes bypass the page cache.
+    pub is_direct: bool,
 }
 
 /// An offset in an open file.
@@ -107,6 +108,8 @@ pub(crate) fn parse_name(name: &[u8]) -> Result<Name> {
 pub(crate) trait Operations: Send + Sync {
     /// Returns whether another machine may change the tree.
     fn is_shared(&self) -> bool;
+    /// Notes that the kernel can map a file whose handle bypasses the page cache (Linux 6.6).
+    fn allow_direct_io(&self);
     /// `name` may be `.` or `..`, by which NFS servers find an inode from its number.
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup>;
     fn forget(&self, ino: Ino, references: u64);

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::site::{assert_read_only, await_file, write_synced};
+use crate::posix::kernel::counted;
 use crate::support::{
     Mount, PATIENCE, Proxy, Random, S3Server, Volume, World, difference, make_tree, run, seed,
     snapshot, wait_until,
@@ -274,4 +275,27 @@ fn changes_appear_although_sizes_and_times_stay() {
         assert_eq!(read, release.as_bytes());
         assert_eq!(file.metadata().unwrap().modified().unwrap(), time);
     }
+}
+
+/// The kernel would show the zeros behind the end of a cached page while the file grows.
+#[test]
+fn only_settled_files_are_read_from_the_page_cache() {
+    let Some(world) = World::mountable("followers::page_cache") else { return };
+    let (_volume, mount) = writer(&world);
+    let (follower, followed) = follow(&world, &world.backend_url("b"), &[]);
+    File::open(mount.path("first")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    write_synced(&mount.path("log"), "line").unwrap();
+    await_file(&followed, "log", "line");
+    let requests = |name| {
+        let before = counted(&follower)["read"];
+        let file = File::open(followed.path(name)).unwrap();
+        (0..50).for_each(|_| file.read_exact_at(&mut [0; 4], 0).unwrap());
+        counted(&follower)["read"] - before
+    };
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version: Vec<u32> = release.split('.').take(2).map(|part| part.parse().unwrap()).collect();
+    assert_eq!(requests("log") >= 50, version >= vec![6, 6]);
+    assert!(requests("first") < 50);
+    let map = "import mmap, os, sys; print(mmap.mmap(os.open(sys.argv[1], 0), 0, prot=1)[:])";
+    assert_eq!(world.run_ok("python3", &["-c", map, &followed.text("log")]).trim(), "b'line'");
 }
