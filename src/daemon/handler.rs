@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use super::cluster::forward::UploadTarget;
 use super::cluster::node::Node;
-use super::placement::{Placement, adds_contents, changes_tree, placement};
+use super::placement::{
+    Placement, adds_contents, changes_tree, describes_file, exports_files, placement,
+};
 use super::state::DaemonState;
 use crate::admin::as_user;
 use crate::admin::files::access::may_reach;
@@ -55,7 +57,14 @@ impl DaemonState {
     /// Runs a request here, or on the leader of the cluster.
     fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         let placement = placement(message);
+        let shows_leader = self.node().is_some_and(|node| node.forwards_writes());
+        if shows_leader && exports_files(message) {
+            self.await_latest()?;
+        }
         let forwarder = match placement {
+            Placement::Here if shows_leader && describes_file(message) => {
+                self.forwarder(message.name())?
+            }
             Placement::Here => None,
             Placement::LeaderIfAny if self.node().is_none() => None,
             _ => self.forwarder(message.name())?,

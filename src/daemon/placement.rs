@@ -66,3 +66,9 @@ pub(super) fn changes_tree(message: &Message) -> bool {
 pub(super) fn adds_contents(message: &Message) -> bool {
     matches!(message.name(), "import" | "backup_import" | "snapshot.create")
 }
+
+/// Returns whether a request describes one file, which a mount with `writes=forward` shows as the
+/// leader has it.
+pub(super) fn describes_file(message: &Message) -> bool {
+    matches!(message.name(), "cid" | "info")
+}

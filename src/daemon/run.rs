@@ -215,7 +215,9 @@ fn mount(
 ) -> Result<fuse::Session> {
     let volume = daemon.state.volume()?;
     let is_shared = volume.follower.is_some() || matches!(sharing, Sharing::Cluster(_));
-    let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared);
+    let forwards = matches!(sharing, Sharing::Cluster(cluster) if cluster.forwards);
+    // A mount that forwards looks after the kernel's caches itself.
+    let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared && !forwards);
     let mut options = request.options.clone();
     options.source = request.volume.display().to_string();
     options.read_only = mode.read_only;
@@ -234,14 +236,15 @@ fn mount(
         Sharing::Cluster(cluster) => {
             options.read_only = cluster.role == ClusterRole::Leecher;
             let sessions = Sessions::new(&daemon.state, mode, &active);
-            daemon.cluster = Some(ClusterService::join(cluster, &daemon.state, sessions)?);
+            daemon.cluster = Some(ClusterService::join(cluster, &daemon.state, sessions, &active)?);
             if let Err(error) = volume.catch_up() {
                 tracing::warn!(%error, "cannot read the leader's changes; showing the last known state");
             }
         }
         _ => {}
     }
-    fuse::mount_active(&active, &request.mountpoint, &options).map_err(failed)
+    let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
+    fuse::mount_active(&active, forwarding, &request.mountpoint, &options).map_err(failed)
 }
 
 fn serve_mount(

@@ -16,13 +16,11 @@ const MAX_BACKGROUND: u16 = 4096;
 ///   executed, and which would leave setuid on the file;
 /// - asynchronous direct I/O, after which the kernel (6.18, fs/fuse/file.c) keeps stale pages
 ///   that a reader loaded during the write.
-const WANTED: [InitFlags; 9] = [
+const WANTED: [InitFlags; 7] = [
     // The kernel enforces ACLs. New inodes inherit them here, so the umask is applied here too.
     InitFlags::FUSE_POSIX_ACL,
     InitFlags::FUSE_DONT_MASK,
     InitFlags::FUSE_PARALLEL_DIROPS,
-    InitFlags::FUSE_DO_READDIRPLUS,
-    InitFlags::FUSE_READDIRPLUS_AUTO,
     InitFlags::FUSE_CACHE_SYMLINKS,
     InitFlags::FUSE_EXPORT_SUPPORT,
     InitFlags::FUSE_NO_OPENDIR_SUPPORT,
@@ -30,10 +28,20 @@ const WANTED: [InitFlags; 9] = [
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
 ];
 
+const FORWARDING: [InitFlags; 2] = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
+/// A mount that forwards caches no names of files, so these would save it no lookup.
+const NOT_FORWARDING: [InitFlags; 2] =
+    [InitFlags::FUSE_DO_READDIRPLUS, InitFlags::FUSE_READDIRPLUS_AUTO];
+
 /// If other machines change the files (`is_shared`), the kernel drops the pages of a file whose
 /// modification time has changed.
-pub(super) fn negotiate(config: &mut KernelConfig, is_shared: bool) {
-    for wanted in WANTED.into_iter().chain(is_shared.then_some(InitFlags::FUSE_AUTO_INVAL_DATA)) {
+pub(super) fn negotiate(config: &mut KernelConfig, is_shared: bool, forwards: bool) {
+    let further = if forwards { FORWARDING } else { NOT_FORWARDING };
+    for wanted in WANTED
+        .into_iter()
+        .chain(further)
+        .chain(is_shared.then_some(InitFlags::FUSE_AUTO_INVAL_DATA))
+    {
         if config.add_capabilities(wanted).is_err() {
             tracing::debug!(?wanted, "the kernel lacks a capability");
         }

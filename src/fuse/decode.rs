@@ -17,7 +17,7 @@ pub(super) fn name(name: &OsStr) -> Result<Name, Errno> {
 }
 
 pub(super) fn caller(request: &Request) -> Caller {
-    Caller { uid: request.uid(), gid: request.gid(), pid: request.pid() }
+    Caller::new(request.uid(), request.gid(), request.pid())
 }
 
 pub(super) fn position(ino: INodeNo, handle: FileHandle, offset: u64) -> Position {

@@ -11,13 +11,14 @@ use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Forget, INodeNo,
     InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
-    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxAttr,
-    StatxMask, TimeOrNow, WriteFlags,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request,
+    RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
 
 use super::busy_poll::BusyPoll;
 use super::decode::{caller, create_options, name, new_node, open_options, position, rename_mode};
 use super::ioctl::Ioctl;
+use super::locks::{decode_lock, send_conflict};
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
@@ -29,14 +30,18 @@ use crate::metadata::{InodeFlags, NewNode};
 use crate::runtime::failpoint;
 use crate::telemetry;
 use crate::types::{FileKind, Ino};
+use crate::vfs::forward::{ForwardingVfs, Lock};
 use crate::vfs::interface::{Entry, Lookup, Operations, Response, WriteMode};
-use crate::vfs::{DirEntry, HandleId, SetAttr};
+use crate::vfs::{ActiveVfs, DirEntry, HandleId, SetAttr};
 
 /// Reads of at least this size are kernel readahead, which sends several requests concurrently.
 const READ_AHEAD: u32 = 128 << 10;
 
 pub(super) struct CairnFs {
+    /// `forwarding` if there is that, and otherwise `active`.
     pub fs: Arc<dyn Operations>,
+    pub active: Arc<ActiveVfs>,
+    pub forwarding: Option<Arc<ForwardingVfs>>,
     pub requests: Arc<Requests>,
     pub busy_poll: Arc<BusyPoll>,
     pub readdirplus: ReaddirplusHeuristic,
@@ -82,6 +87,29 @@ impl CairnFs {
         self.requests.complete(call, response, reply, send_empty);
     }
 
+    fn forwarding(&self) -> Result<&ForwardingVfs, Errno> {
+        self.forwarding.as_deref().ok_or(Errno::ENOSYS)
+    }
+
+    fn set_lock(
+        &self,
+        request: &Request,
+        handle: FileHandle,
+        lock: Result<Lock, Errno>,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.busy_poll.enter(request.pid());
+        // Any signal ends the wait for a lock, so FUSE interrupts replace the watch on the caller.
+        let call = Call { tid: 0, ..Call::new("setlk", request) };
+        match self.forwarding().and_then(|fs| {
+            Ok(fs.set_lock(request.request_id().0, HandleId(handle.0), lock?, waits))
+        }) {
+            Ok(response) => self.requests.complete(call, response, reply, send_empty),
+            Err(error) => reply.error(error),
+        }
+    }
+
     fn stat(&self, ino: INodeNo) -> Response<Entry> {
         failpoint::reach("fuse.getattr.taken");
         self.fs.attributes(Ino(ino.0))
@@ -90,7 +118,7 @@ impl CairnFs {
 
 impl Filesystem for CairnFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        super::capabilities::negotiate(config, self.fs.is_shared());
+        super::capabilities::negotiate(config, self.fs.is_shared(), self.forwarding.is_some());
         if self.fs.is_shared()
             && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok()
         {
@@ -318,7 +346,13 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("create", request, reply, send_created, || {
             let node = new_node(FileKind::File, mode, umask, owner);
-            Ok(self.fs.create(Ino(parent.0), &name(wanted)?, node, create_options(flags)))
+            Ok(self.fs.create(
+                Ino(parent.0),
+                &name(wanted)?,
+                node,
+                open_options(OpenFlags(flags)),
+                flags & libc::O_EXCL != 0,
+            ))
         });
     }
 
@@ -388,10 +422,12 @@ impl Filesystem for CairnFs {
         request: &Request,
         _: INodeNo,
         handle: FileHandle,
-        _: LockOwner,
+        owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        self.sync(Call::new("flush", request), HandleId(handle.0), reply, |id| self.fs.flush(id));
+        self.sync(Call::new("flush", request), HandleId(handle.0), reply, |id| {
+            self.fs.flush(id, owner.0)
+        });
     }
 
     fn release(
@@ -439,12 +475,26 @@ impl Filesystem for CairnFs {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _guard = self.busy_poll.enter(request.pid());
-        let mut add = |entry: DirEntry| {
+        let is_full = |reply: &mut ReplyDirectory, entry: &DirEntry| {
             let wanted = OsStr::from_bytes(&entry.name);
             reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), wanted)
         };
-        match timed("readdir", || self.fs.list(Ino(ino.0), offset, &mut add)) {
+        if let Some(forwarding) = &self.forwarding {
+            let send = move |mut reply: ReplyDirectory, entries: Vec<DirEntry>| {
+                for entry in &entries {
+                    if is_full(&mut reply, entry) {
+                        break;
+                    }
+                }
+                reply.ok();
+            };
+            return self.serve("readdir", request, reply, send, || {
+                Ok(forwarding.list(Ino(ino.0), offset))
+            });
+        }
+        let _guard = self.busy_poll.enter(request.pid());
+        let mut add = |entry: DirEntry| is_full(&mut reply, &entry);
+        match timed("readdir", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         }
@@ -469,7 +519,7 @@ impl Filesystem for CairnFs {
             {
                 return true;
             }
-            let Some(found) = self.fs.listed_entry(Ino(ino.0), &entry) else { return false };
+            let Some(found) = self.active.listed_entry(Ino(ino.0), &entry) else { return false };
             let wanted = OsStr::from_bytes(&entry.name);
             let attr = attributes(&found);
             let ttl = &found.times.entry;
@@ -483,7 +533,7 @@ impl Filesystem for CairnFs {
             }
             full
         };
-        match timed("readdirplus", || self.fs.list(Ino(ino.0), offset, &mut add)) {
+        match timed("readdirplus", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => {
                 referenced.into_iter().for_each(|ino| self.fs.forget(ino, 1));
@@ -561,6 +611,70 @@ impl Filesystem for CairnFs {
         self.serve("removexattr", request, reply, send_empty, || {
             Ok(self.fs.remove_xattr(Ino(ino.0), key.as_bytes().to_vec()))
         });
+    }
+
+    fn interrupt(&self, _: &Request, request: RequestId) -> Result<(), Errno> {
+        self.forwarding().map(|fs| fs.interrupt(request.0))
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        owner: LockOwner,
+        first: u64,
+        last: u64,
+        kind: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        self.serve("getlk", request, reply, send_conflict, || {
+            Ok(self.forwarding()?.test_lock(decode_lock(ino, owner, first, last, kind, pid)?))
+        });
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        first: u64,
+        last: u64,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.set_lock(
+            request,
+            handle,
+            decode_lock(ino, owner, first, last, kind, pid),
+            waits,
+            reply,
+        );
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let lock = decode_lock(ino, owner, 0, Lock::END, kind, pid);
+        self.set_lock(
+            request,
+            handle,
+            lock.map(|lock| Lock { is_flock: true, ..lock }),
+            waits,
+            reply,
+        );
     }
 
     fn access(&self, _: &Request, _: INodeNo, _: AccessFlags, reply: ReplyEmpty) {

@@ -10,6 +10,7 @@ mod capabilities;
 mod decode;
 mod filesystem;
 mod ioctl;
+mod locks;
 mod passthrough;
 mod readdirplus;
 mod reply;

@@ -122,7 +122,7 @@ macro_rules! replies {
 }
 
 replies!(ReplyAttr ReplyCreate ReplyData ReplyEmpty ReplyEntry ReplyIoctl ReplyLseek ReplyOpen);
-replies!(ReplyStatfs ReplyStatx ReplyWrite ReplyXattr);
+replies!(ReplyDirectory ReplyLock ReplyStatfs ReplyStatx ReplyWrite ReplyXattr);
 
 pub(super) fn send_created(reply: ReplyCreate, created: (Entry, Opened)) {
     let (entry, opened) = created;

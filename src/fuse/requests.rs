@@ -5,13 +5,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use fuser::{Errno, Request};
+use rustix::io::Errno as Os;
 
 use super::reply::{Reply, errno};
 use super::thread_pool::ThreadPool;
 use crate::runtime::{Bridge, Callers, Step, Watched};
 use crate::telemetry;
 use crate::vfs::VfsError;
+use crate::vfs::caller::CALLING_THREAD;
 use crate::vfs::interface::{Response, StepResult, Steps};
+
+/// Programs repeat a call after EINTR, but the leader may have run one that was forwarded.
+const UNREPEATABLE: [&str; 8] =
+    ["create", "link", "removexattr", "rename", "rmdir", "setxattr", "unlink", "write"];
 
 /// Records the outcome and latency of a request, and converts its error to an errno.
 fn record_outcome<T>(
@@ -45,6 +51,7 @@ pub(super) struct Requests {
     pool: ThreadPool,
     callers: Callers,
     bridge: Bridge,
+    forwards: bool,
 }
 
 /// The parts of a request that outlast its first step.
@@ -59,6 +66,7 @@ pub(super) struct Call {
 
 impl Call {
     pub fn new(operation: &'static str, request: &Request) -> Self {
+        CALLING_THREAD.set(request.pid());
         Self { operation, start: Instant::now(), tid: request.pid(), on_interrupt: None }
     }
 }
@@ -72,8 +80,13 @@ struct Job<T> {
 }
 
 impl Requests {
-    pub fn start(bridge: Bridge) -> std::io::Result<Arc<Self>> {
-        Ok(Arc::new(Self { pool: ThreadPool::start()?, callers: Callers::start()?, bridge }))
+    pub fn start(bridge: Bridge, forwards: bool) -> std::io::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            pool: ThreadPool::start()?,
+            callers: Callers::start()?,
+            bridge,
+            forwards,
+        }))
     }
 
     /// Replies with `send` or with the error, as soon as the result is known.
@@ -117,7 +130,7 @@ impl Requests {
             job.watched = self.callers.watch(job.call.tid);
         }
         let Some(cancel) = job.watched.as_ref().map(|watched| watched.cancel().clone()) else {
-            return (job.reply)(Err(rustix::io::Errno::NOMEM.into()));
+            return (job.reply)(Err(Os::NOMEM.into()));
         };
         let this = Arc::clone(self);
         self.bridge.spawn(async move {
@@ -128,7 +141,8 @@ impl Requests {
                     if let Some(on_interrupt) = job.call.on_interrupt.take() {
                         on_interrupt();
                     }
-                    Err(rustix::io::Errno::INTR.into())
+                    let is_unknown = this.forwards && UNREPEATABLE.contains(&job.call.operation);
+                    Err(if is_unknown { Os::IO } else { Os::INTR }.into())
                 }
             };
             match waited {

@@ -16,6 +16,7 @@ use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
 use crate::types::Ino;
+use crate::vfs::forward::ForwardingVfs;
 use crate::vfs::interface::Operations;
 use crate::vfs::{ActiveVfs, KernelCache, Vfs};
 
@@ -187,6 +188,7 @@ pub fn mount(
 ) -> Result<Session, MountError> {
     mount_active(
         &ActiveVfs::new(Arc::clone(vfs), vfs.base.following.is_following()),
+        None,
         mountpoint,
         options,
     )
@@ -195,6 +197,7 @@ pub fn mount(
 /// Like [`mount`], for a filesystem that may be replaced while it is mounted.
 pub(crate) fn mount_active(
     active: &Arc<ActiveVfs>,
+    forwarding: Option<Arc<ForwardingVfs>>,
     mountpoint: &Path,
     options: &MountOptions,
 ) -> Result<Session, MountError> {
@@ -204,18 +207,24 @@ pub(crate) fn mount_active(
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
     config.clone_fd = true;
-    let requests = Requests::start(vfs.bridge().clone());
+    let requests = Requests::start(vfs.bridge().clone(), forwarding.is_some());
     let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
     // On a single CPU, the caller cannot run while a thread polls for its request.
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
     let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
+    let fs: Arc<dyn Operations> = match &forwarding {
+        Some(fs) => Arc::<ForwardingVfs>::clone(fs),
+        None => Arc::<ActiveVfs>::clone(active),
+    };
     let filesystem = CairnFs {
-        fs: Arc::<ActiveVfs>::clone(active),
+        fs: Arc::clone(&fs),
+        active: Arc::clone(active),
+        forwarding,
         requests,
         busy_poll: Arc::clone(&busy_poll),
         readdirplus: ReaddirplusHeuristic::default(),
         // A file that another machine writes is not immutable.
-        passthrough: (options.passthrough && !active.is_shared()).then(Passthrough::new),
+        passthrough: (options.passthrough && !fs.is_shared()).then(Passthrough::new),
     };
     let spawn = move |session: fuser::Session<CairnFs>| {
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);

@@ -95,6 +95,11 @@ impl Bridge {
         self.runtime.1.spawn(future)
     }
 
+    /// Lets futures that this thread polls use timers and spawn tasks.
+    pub(crate) fn enter(&self) -> tokio::runtime::EnterGuard<'_> {
+        self.runtime.1.enter()
+    }
+
     /// Runs `work`, which may block on disk I/O or a lock, on the blocking thread pool.
     pub fn spawn_blocking<T: Send + 'static>(
         &self,

@@ -34,7 +34,7 @@ const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
 /// Other machines may change the tree this long after this one has stopped writing.
 pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
-const CACHED_FILES: usize = 65_536;
+pub(super) const CACHED_FILES: usize = 65_536;
 
 pub(crate) struct ActiveVfs {
     /// Shared with the requests that wait, which continue on a replacement.
@@ -149,7 +149,10 @@ impl ActiveVfs {
 
     /// Serves a request that locks a file's state. While the file is being committed or a block is
     /// missing, the request waits without holding a thread or a lock.
-    fn retrying<T>(&self, work: impl Fn(&Vfs) -> Result<T> + Send + 'static) -> Response<T> {
+    pub(super) fn retrying<T>(
+        &self,
+        work: impl Fn(&Vfs) -> Result<T> + Send + 'static,
+    ) -> Response<T> {
         let current = Arc::clone(&self.current);
         let fetched = FetchedBlocks::default();
         Response::start(move || {
@@ -173,9 +176,27 @@ impl ActiveVfs {
 
     /// Returns whether a change to a file's data must clear setuid or setgid. The kernel signals that
     /// only for writes and truncations.
-    fn revokes_privileges(&self, ino: Ino, caller: Caller) -> bool {
+    fn revokes_privileges(&self, ino: Ino, caller: &Caller) -> bool {
         // The change itself reports any error.
         self.get().has_privileges(ino).unwrap_or(false) && !caller.keeps_privileges()
+    }
+
+    /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable, which
+    /// the next lookup reports. `.` and `..` get no reference.
+    pub fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
+        let vfs = self.get();
+        let seen = vfs.seen();
+        let ino = listed.ino;
+        let record = if listed.is_dot() {
+            vfs.attributes(ino).ok()?
+        } else {
+            vfs.orphans.reference(ino).ok()??
+        };
+        Some(self.entry(
+            ino,
+            record,
+            is_cacheable(directory, &listed.name) && vfs.may_keep(ino, seen),
+        ))
     }
 
     /// Moves the kernel's references and the open files to `new`, which then serves all requests.
@@ -289,7 +310,9 @@ impl Operations for ActiveVfs {
         name: &Name,
         node: NewNode,
         options: OpenOptions,
+        _: bool,
     ) -> Response<(Entry, Opened)> {
+        let options = OpenOptions { truncate: false, ..options };
         Response::Ready(self.make_referenced(parent, name, node).and_then(|entry| {
             let id = self
                 .get()
@@ -335,26 +358,6 @@ impl Operations for ActiveVfs {
         mode: RenameMode,
     ) -> Response<()> {
         self.retrying(move |vfs| vfs.rename((parent, &name), (new_parent, &new_name), mode))
-    }
-
-    fn list(&self, ino: Ino, cookie: u64, is_full: &mut dyn FnMut(DirEntry) -> bool) -> Result<()> {
-        self.get().list_until(ino, cookie, is_full)
-    }
-
-    fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
-        let vfs = self.get();
-        let seen = vfs.seen();
-        let ino = listed.ino;
-        let record = if listed.is_dot() {
-            vfs.attributes(ino).ok()?
-        } else {
-            vfs.orphans.reference(ino).ok()??
-        };
-        Some(self.entry(
-            ino,
-            record,
-            is_cacheable(directory, &listed.name) && vfs.may_keep(ino, seen),
-        ))
     }
 
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
@@ -423,7 +426,7 @@ impl Operations for ActiveVfs {
     }
 
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
-        let revokes = self.revokes_privileges(at.ino, caller);
+        let revokes = self.revokes_privileges(at.ino, &caller);
         self.retrying(move |vfs| {
             if revokes {
                 vfs.revoke_privileges(at.ino)?;
@@ -437,7 +440,7 @@ impl Operations for ActiveVfs {
     }
 
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64> {
-        let mut revokes = self.revokes_privileges(to.ino, caller);
+        let mut revokes = self.revokes_privileges(to.ino, &caller);
         let vfs = Arc::clone(&self.get());
         let mut copy = vfs.copy_steps((from.handle, from.offset), (to.handle, to.offset), len);
         Response::Blocking(Box::new(move || {
@@ -448,7 +451,7 @@ impl Operations for ActiveVfs {
         }))
     }
 
-    fn flush(&self, id: HandleId) -> Response<()> {
+    fn flush(&self, id: HandleId, _: u64) -> Response<()> {
         let vfs = Arc::clone(&self.get());
         let steps = vfs.flush_steps(id);
         // A flush that does not wait only queues the commit.

@@ -1,28 +1,100 @@
-//! The credentials of the process behind a request.
+//! The process behind a request, as proc(5) describes it.
 
-/// A process on this machine. The IDs are absent only on an idmapped mount, which is not negotiated.
-#[derive(Debug, Clone, Copy)]
+use std::cell::Cell;
+use std::fs::{read_dir, read_to_string};
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::Ino;
+
+const MAX_ANCESTORS: usize = 64;
+
+thread_local! {
+    /// The ID of the thread whose request this one has just read from the kernel.
+    pub(crate) static CALLING_THREAD: Cell<u32> = const { Cell::new(0) };
+}
+
+fn field<'t>(text: &'t str, key: &str) -> &'t str {
+    text.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim()
+}
+
+/// Returns a field of the status file, or an empty string if the process has exited.
+fn status(pid: u32, key: &str) -> String {
+    field(&read_to_string(format!("/proc/{pid}/status")).unwrap_or_default(), key).to_owned()
+}
+
+/// Returns the ID of a thread's process, followed by those of its ancestors.
+pub(super) fn ancestry(thread: u32) -> Vec<u32> {
+    let parent = |pid: &u32| status(*pid, "PPid:").parse().ok().filter(|parent| *parent > 0);
+    std::iter::successors(status(thread, "Tgid:").parse().ok(), parent)
+        .take(MAX_ANCESTORS)
+        .collect()
+}
+
+/// Returns the inodes that a thread has open on any Cairn mount, without a request to that mount.
+pub(super) fn open_inodes(thread: u32) -> Vec<Ino> {
+    let table = std::fs::read(format!("/proc/{thread}/mountinfo")).unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    let mounts: Vec<_> = table
+        .lines()
+        .filter(|line| line.contains(" - fuse.cairn "))
+        .filter_map(|line| line.split(' ').next())
+        .collect();
+    let inode = |entry: std::fs::DirEntry| {
+        let text = read_to_string(entry.path()).ok()?;
+        field(&text, "ino:")
+            .parse()
+            .ok()
+            .filter(|_| mounts.contains(&field(&text, "mnt_id:")))
+            .map(Ino)
+    };
+    read_dir(format!("/proc/{thread}/fdinfo"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(inode)
+        .collect()
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Credentials {
+    groups: Vec<u32>,
+    keeps_privileges: bool,
+}
+
+/// The IDs are absent only on an idmapped mount, which is not negotiated.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Caller {
     pub uid: Option<u32>,
     pub gid: Option<u32>,
-    pub pid: u32,
+    /// 0 for a process on another machine.
+    #[serde(skip)]
+    pid: u32,
+    credentials: Option<Credentials>,
 }
 
 impl Caller {
-    /// Returns a field of the status file (proc(5)), or an empty string if the process has exited.
-    fn status(self, key: &str) -> String {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
-        status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim().to_owned()
+    pub fn new(uid: Option<u32>, gid: Option<u32>, pid: u32) -> Self {
+        Self { uid, gid, pid, credentials: None }
     }
 
-    pub fn is_root(self) -> bool {
+    /// Adds the credentials that another machine cannot look up.
+    pub fn resolved(self) -> Self {
+        let credentials =
+            Credentials { groups: self.groups(), keeps_privileges: self.keeps_privileges() };
+        Self { credentials: Some(credentials), ..self }
+    }
+
+    pub fn is_root(&self) -> bool {
         self.uid == Some(0)
     }
 
     /// Returns the primary and the supplementary groups.
-    pub fn groups(self) -> Vec<u32> {
-        let listed = self.status("Groups:");
+    pub fn groups(&self) -> Vec<u32> {
+        if let Some(known) = &self.credentials {
+            return known.groups.clone();
+        }
+        let listed = status(self.pid, "Groups:");
         self.gid
             .into_iter()
             .chain(listed.split_whitespace().filter_map(|word| word.parse().ok()))
@@ -31,9 +103,12 @@ impl Caller {
 
     /// Returns whether setuid and setgid survive a change by this process (`CAP_FSETID` in
     /// capabilities(7)). Root inside a container counts as an ordinary user.
-    pub fn keeps_privileges(self) -> bool {
+    pub fn keeps_privileges(&self) -> bool {
         const FSETID: u64 = 1 << 4;
+        if let Some(known) = &self.credentials {
+            return known.keeps_privileges;
+        }
         self.is_root()
-            && u64::from_str_radix(&self.status("CapEff:"), 16).unwrap_or(0) & FSETID != 0
+            && u64::from_str_radix(&status(self.pid, "CapEff:"), 16).unwrap_or(0) & FSETID != 0
     }
 }

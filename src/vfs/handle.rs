@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
 use super::cache::pending_reads::ReadThrottle;
 use super::error::Result;
@@ -14,12 +15,12 @@ use crate::store::RetainedBlocks;
 use crate::types::Ino;
 
 /// Identifies an open file handle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HandleId(pub u64);
 
 /// The `open(2)` flags that the filesystem acts on.
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of open(2)")]
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct OpenOptions {
     /// Open for writing.
     pub write: bool,

@@ -11,12 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
 use super::caller::Caller;
 use super::error::{Result, VfsError};
 use super::handle::{HandleId, OpenOptions};
 use super::ops::attr::{SetAttr, StatFs};
-use super::ops::dir::DirEntry;
 use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::runtime::Step;
 use crate::types::{Ino, InvalidName, Name};
@@ -45,7 +45,7 @@ impl<T> Response<T> {
 }
 
 /// How long the kernel may cache a reply.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct CacheTimes {
     pub attributes: Duration,
     pub entry: Duration,
@@ -57,6 +57,7 @@ impl CacheTimes {
     }
 }
 
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub ino: Ino,
     pub record: InodeRecord,
@@ -82,14 +83,14 @@ pub(crate) struct Opened {
 }
 
 /// An offset in an open file.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub ino: Ino,
     pub handle: HandleId,
     pub offset: u64,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct WriteMode {
     /// The kernel writes back pages of a memory mapping.
     pub is_mapped: bool,
@@ -124,12 +125,14 @@ pub(crate) trait Operations: Send + Sync {
     fn read_link(&self, ino: Ino) -> Response<Vec<u8>>;
     /// The filesystem replaces the time in `node` with its own, here and below.
     fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry>;
+    /// Unless it `is_exclusive`, it may open a file that another machine has just created.
     fn create(
         &self,
         parent: Ino,
         name: &Name,
         node: NewNode,
         options: OpenOptions,
+        is_exclusive: bool,
     ) -> Response<(Entry, Opened)>;
     /// Implements `O_TMPFILE`.
     fn create_unnamed(
@@ -150,11 +153,6 @@ pub(crate) trait Operations: Send + Sync {
         new_name: Name,
         mode: RenameMode,
     ) -> Response<()>;
-    /// Passes the entries after `cookie` to `is_full` until it returns true. Blocks meanwhile.
-    fn list(&self, ino: Ino, cookie: u64, is_full: &mut dyn FnMut(DirEntry) -> bool) -> Result<()>;
-    /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable, which
-    /// the next lookup reports. `.` and `..` get no reference.
-    fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry>;
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened>;
     /// Passes `accept` a local file with the same bytes, if there is one that cannot change.
     fn lend(&self, ino: Ino, accept: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()>;
@@ -163,7 +161,8 @@ pub(crate) trait Operations: Send + Sync {
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()>;
     fn seek(&self, from: Position, to_hole: bool) -> Response<u64>;
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64>;
-    fn flush(&self, id: HandleId) -> Response<()>;
+    /// Serves a close by the process whose POSIX locks have this `owner`.
+    fn flush(&self, id: HandleId, owner: u64) -> Response<()>;
     fn fsync(&self, id: HandleId) -> Response<()>;
     /// Records that a signal has ended the wait of a `flush` or `fsync`.
     fn interrupted(&self, id: HandleId);

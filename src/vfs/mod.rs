@@ -21,6 +21,7 @@ pub(crate) mod caller;
 mod cut;
 mod error;
 mod filesystem;
+pub(crate) mod forward;
 mod handle;
 pub(crate) mod interface;
 mod journal;
@@ -39,6 +40,8 @@ pub use self::cache::kernel::KernelCache;
 pub(crate) use self::cut::{BurstSign, Cut, MassChange};
 pub use self::error::{Errno, VfsError};
 pub use self::filesystem::{FileInfo, Vfs};
+#[cfg(any(test, fuzzing))]
+pub use self::forward::fuzz_forwarding;
 pub use self::handle::{HandleId, OpenOptions};
 pub use self::ops::attr::{SetAttr, StatFs};
 pub use self::ops::dir::DirEntry;

@@ -38,6 +38,7 @@ pub(crate) struct Options {
     pub create: bool,
     pub take_over: bool,
     pub passthrough: bool,
+    pub forwards: bool,
     pub nofail: bool,
     pub nonempty: bool,
     pub allow_other: Option<bool>,
@@ -95,6 +96,7 @@ impl Options {
             ("cluster", Some(url)) => self.cluster = Some(url.trim_matches('"').to_owned()),
             ("store", Some(dir)) => self.store = Some(dir.trim_matches('"').into()),
             ("role", Some(role)) => self.role = Some(role.parse().map_err(usage)?),
+            ("writes", Some("forward")) => self.forwards = true,
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
             ("take_over", None) => self.take_over = true,
@@ -119,7 +121,7 @@ impl Options {
             _ if is_ignored(key) => {}
             _ => {
                 return Err(usage(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, store=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, store=, writes=forward, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
                 )));
             }
         }

@@ -14,6 +14,7 @@ use crate::cli::key::passphrase::UnlockOptions;
 use crate::config::{LocalChange, LocalRole};
 use crate::daemon::Sharing;
 use crate::daemon::cluster::join::{ClusterOptions, Joining};
+use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::error::{Result, usage};
 use crate::volume::RecoverOptions;
 use crate::volume::follow::create::{create_follower, set_credentials};
@@ -52,6 +53,10 @@ pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> 
         (Some(_), Some(_)) => Err(usage("a mount either follows a backend or joins a cluster")),
         (_, None) if role.is_some() => Err(usage("role= needs cluster=")),
         (_, None) if store.is_some() => Err(usage("--store needs --cluster")),
+        (_, None) if options.forwards => Err(usage("writes=forward needs --cluster")),
+        _ if options.forwards && role == Some(ClusterRole::Leecher) => {
+            Err(usage("a leecher may not write; writes=forward needs the role master or worker"))
+        }
         (None, None) => Ok(Sharing::None),
         (Some(_), None) => Ok(Sharing::Follow(request.poll)),
         (None, Some(_)) if request.read_only || options.read_only => {
@@ -63,6 +68,7 @@ pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> 
             Ok(Sharing::Cluster(Box::new(ClusterOptions {
                 url,
                 store,
+                forwards: options.forwards,
                 role: role.unwrap_or_default(),
             })))
         }

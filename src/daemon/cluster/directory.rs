@@ -79,6 +79,9 @@ pub(super) struct Member {
     /// Its peer server also serves a store.
     #[serde(default)]
     pub has_store: bool,
+    /// It is mounted with `writes=forward`, so its own programs would honour the others' locks.
+    #[serde(default)]
+    pub forwards: bool,
 }
 
 impl Member {

@@ -4,7 +4,7 @@
 //! win again while the backends have nothing newer, and otherwise becomes a follower.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::commands::CANDIDATE_TIMEOUT;
 use super::directory::{Leader, Successor, View, VolumeRecord};
+use super::mount_link::MountLink;
 use super::node::{Node, Term};
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
@@ -88,18 +89,25 @@ pub(crate) struct Elector {
     pub(super) state: Arc<DaemonState>,
     pub(super) settings: SettingsExchange,
     sessions: Sessions,
+    pub(super) mount: Weak<MountLink>,
     progress: Mutex<Progress>,
     /// Why the last step failed.
     problem: Mutex<Option<String>>,
 }
 
 impl Elector {
-    pub(super) fn new(node: Arc<Node>, state: Arc<DaemonState>, sessions: Sessions) -> Self {
+    pub(super) fn new(
+        node: Arc<Node>,
+        state: Arc<DaemonState>,
+        sessions: Sessions,
+        mount: Weak<MountLink>,
+    ) -> Self {
         Self {
             node,
             state,
             settings: SettingsExchange::default(),
             sessions,
+            mount,
             progress: Mutex::default(),
             problem: Mutex::default(),
         }
@@ -185,7 +193,11 @@ impl Elector {
     /// Returns whether this node should try to fill a vacancy that it has seen `since`.
     fn is_turn(&self, view: &View, volume: &Volume, since: Instant) -> bool {
         let (node, role) = (&self.node, self.node.options.role);
-        if role == ClusterRole::Leecher || node.has_left() || node.valid_lease().is_none() {
+        if role == ClusterRole::Leecher
+            || node.has_left()
+            || node.valid_lease().is_none()
+            || node.forwarding_obstacle().is_some()
+        {
             return false;
         }
         if let Some(successor) = &view.successor {
@@ -378,6 +390,8 @@ impl Elector {
         }
         let volume = self.state.volume()?;
         announce(&self.node);
+        let mount = self.mount.upgrade();
+        let _drained = mount.as_ref().map(|mount| mount.host.drain(&self.node.id));
         volume.flush_for_successor()?;
         // Without its monitor, the session raises no alarm for being fenced.
         volume.quiesce();
@@ -413,7 +427,10 @@ impl Elector {
 
     pub(super) fn check_candidate(&self, force: bool) -> Result<()> {
         let volume = self.state.volume()?;
-        match (self.node.valid_lease(), volume.disk_obstacle().filter(|_| !force)) {
+        match (
+            self.node.valid_lease(),
+            volume.disk_obstacle().filter(|_| !force).or_else(|| self.node.forwarding_obstacle()),
+        ) {
             (None, _) => Err(busy(NO_LEASE)),
             (_, Some(obstacle)) => Err(busy(obstacle)),
             _ => volume.check_backends(force).map(drop),
@@ -435,6 +452,7 @@ impl Elector {
                 write_obstacle(&volume).or_else(|| volume.registry.voting.obstacle())
             }
             _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
+            _ if node.forwarding_obstacle().is_some() => node.forwarding_obstacle(),
             _ => volume.failover_obstacle(
                 node.leader_name()
                     .and_then(|leader| stores::backend_of(&node.view(), &leader))
@@ -459,7 +477,10 @@ impl Elector {
             health: Some(verdict.state),
             epoch: node.leading_epoch().or(Some(node.view().epoch)),
             lag_ms: if state == NodeState::Leader { Some(0) } else { lag_ms },
-            problem: problem.or(unhealthy).or_else(|| self.settings.problem()),
+            problem: problem
+                .or_else(|| self.mount.upgrade()?.problem())
+                .or(unhealthy)
+                .or_else(|| self.settings.problem()),
         })
     }
 }

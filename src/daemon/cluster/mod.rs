@@ -16,6 +16,7 @@ pub(super) mod forward;
 pub(crate) mod join;
 mod keys;
 mod lease;
+mod mount_link;
 pub(super) mod node;
 mod peer;
 pub(super) mod service;

@@ -30,6 +30,8 @@ pub(crate) struct ClusterOptions {
     pub role: ClusterRole,
     /// The directory that this node serves as a store.
     pub store: Option<BackendSpec>,
+    /// The mount option `writes=forward`.
+    pub forwards: bool,
 }
 
 impl ClusterOptions {
@@ -175,6 +177,27 @@ impl Node {
         peers.retain(|peer| peer.id != self.id && peer.member.role != ClusterRole::Leecher);
         peers.sort_by_key(|peer| peer.member.role != ClusterRole::Master);
         peers
+    }
+
+    /// Returns why this node must leave the leadership to those that forward their writes.
+    pub(super) fn forwarding_obstacle(&self) -> Option<String> {
+        let is_needed =
+            !self.options.forwards && self.candidates().iter().any(|peer| peer.member.forwards);
+        is_needed.then(|| "other nodes are mounted with writes=forward, and it is not".to_owned())
+    }
+
+    /// Returns whether the mount has `writes=forward`, and there is a leader for that.
+    pub(crate) fn forwards_writes(&self) -> bool {
+        self.options.forwards && self.leader_problem().is_none()
+    }
+
+    pub(super) fn member_with(&self, token: &str) -> Option<String> {
+        let digest = token_digest(token);
+        self.view()
+            .members
+            .iter()
+            .find(|(_, member)| digests_match(&member.token_digest, &digest))
+            .map(|(id, _)| id.clone())
     }
 
     pub(super) fn is_member(&self, token: &str) -> bool {

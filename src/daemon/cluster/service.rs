@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
 use super::directory::Member;
 use super::elector::Elector;
 use super::join::NODE_FOLDER;
+use super::mount_link::MountLink;
 use super::node::{ClusterOptions, Node};
 use super::peer::server::router;
 use super::stores;
@@ -20,7 +23,9 @@ use crate::daemon::state::DaemonState;
 use crate::node::{Serve, serve_routes};
 use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
 use crate::runtime::{Worker, replace_file};
-use crate::types::error::{ErrorCode, Result, failed};
+use crate::types::error::{ErrorCode, Result, failed, usage};
+use crate::vfs::ActiveVfs;
+use crate::vfs::forward::ForwardingVfs;
 
 /// How long a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -29,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct ClusterService {
     elector: Arc<Elector>,
+    /// `None` without `writes=forward`, and once the mount has ended.
+    mount: Mutex<Option<Arc<MountLink>>>,
 }
 
 /// Returns this machine's address on the route to etcd. No packet is sent.
@@ -108,11 +115,14 @@ impl ClusterService {
         options: &ClusterOptions,
         state: &Arc<DaemonState>,
         sessions: Sessions,
+        active: &Arc<ActiveVfs>,
     ) -> Result<Self> {
         let volume = state.volume()?;
         let node = Arc::new(Node::new(options.clone(), volume.identity.id)?);
-        let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions));
-        let service = Self { elector };
+        let mount = options.forwards.then(|| MountLink::new(&node, active)).transpose()?;
+        let weak = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak));
+        let service = Self { elector, mount: Mutex::new(mount) };
         let register = || {
             let (address, certificate) = serve_peers(&service.elector, &volume.dir)?;
             node.set_own(&Member {
@@ -123,9 +133,21 @@ impl ClusterService {
                 token_digest: node.access.token_digest.clone(),
                 conflict: None,
                 has_store: options.store.is_some(),
+                forwards: options.forwards,
             })?;
             let registered = register_after_namesake(&node, address);
             node.note_lease_result(&registered);
+            if let Some(leader) =
+                node.leader().filter(|leader| options.forwards && !leader.member.forwards)
+            {
+                let problem = format!(
+                    "the leader, node \"{}\", is not mounted with writes=forward, so its programs would ignore locks",
+                    leader.id
+                );
+                return Err(usage(problem).with_hint(
+                    "unmount every master and worker, then mount each with the option",
+                ));
+            }
             registered.or_else(
                 |failure| if failure.code == ErrorCode::Busy { Ok(()) } else { Err(failure) },
             )
@@ -141,6 +163,10 @@ impl ClusterService {
         volume.open_node_stores();
         state.node.get_or_init(|| node);
         Ok(service)
+    }
+
+    pub fn forwarding(&self) -> Option<Arc<ForwardingVfs>> {
+        self.mount.lock().as_ref().map(|mount| Arc::clone(&mount.fs))
     }
 
     /// Starts a thread that runs `poll` periodically until the node stops.
@@ -193,6 +219,8 @@ impl ClusterService {
             Ok(())
         })?;
         Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
+        let mount = self.mount.lock().clone();
+        mount.iter().try_for_each(MountLink::start)?;
         self.enlist_store()?;
         let start = Instant::now();
         let role = node.options.role;
@@ -200,16 +228,22 @@ impl ClusterService {
             let leader = node.leader_name().filter(|leader| *leader != node.id);
             let obstacle = node.lease_error.lock().clone().or_else(|| self.elector.problem());
             let is_alone = role == ClusterRole::Leecher && node.candidates().is_empty();
+            let is_linked = mount.as_ref().is_none_or(|mount| mount.is_linked());
             match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
-                (NodeState::Leader, ..) => break "is the leader".to_owned(),
-                (NodeState::Follower, Some(leader), _) => {
+                (NodeState::Leader, ..) if is_linked => break "is the leader".to_owned(),
+                (NodeState::Follower, Some(leader), _) if is_linked => {
+                    let access = if mount.is_some() {
+                        "forwards writes to it"
+                    } else {
+                        "is read-only while it does"
+                    };
                     let obstacle =
                         self.elector.state.volume()?.policy_obstacle().filter(|_| {
                             role != ClusterRole::Leecher && node.options.store.is_none()
                         });
                     let warning = obstacle.map(|cause| format!(". It cannot take over: {cause}"));
                     break format!(
-                        "follows node \"{leader}\", and is read-only while it does{}",
+                        "follows node \"{leader}\", and {access}{}",
                         warning.unwrap_or_default()
                     );
                 }
@@ -234,6 +268,9 @@ impl ClusterService {
     /// Keeps the current session. The lease is still renewed, so that a leader can upload its changes.
     pub fn stop_elections(&self) {
         self.elector.stop();
+        if let Some(mount) = self.mount.lock().take() {
+            mount.stop();
+        }
     }
 
     /// Gives up the lease, after the volume was closed.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::flags::{flags_of, overriding_flags};
 use super::inodes::reap;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
@@ -16,7 +18,7 @@ use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// The initial attributes of a new inode.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NewNode {
     /// File type.
     pub kind: FileKind,

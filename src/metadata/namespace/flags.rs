@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::fs::File;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+use serde::{Deserialize, Serialize};
 
 use crate::metadata::database::Tx;
 use crate::metadata::error::{MetadataError, Result};
@@ -32,7 +33,7 @@ pub(crate) fn overriding_flags<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// The flags of a file or directory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InodeFlags {
     pub immutable: bool,
     pub append_only: bool,

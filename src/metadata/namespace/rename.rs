@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::entries::{
     NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
@@ -20,7 +22,7 @@ use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 
 /// The rename variants that `renameat2` flags select.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenameMode {
     /// Replace the destination if it exists.
     Replace,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use serde::{Deserialize, Serialize};
+
 use super::write::FileWriter;
 use crate::metadata::{
     Chains, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
@@ -43,7 +45,7 @@ const fn privileges(mode: u32) -> u32 {
 }
 
 /// A `setattr` request. Fields that are `None` stay unchanged.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct SetAttr {
     /// Permission bits.
     pub mode: Option<u32>,
@@ -73,7 +75,7 @@ impl SetAttr {
 }
 
 /// The result of `statfs`. Sizes are in bytes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct StatFs {
     /// Total size of the filesystem.
     pub capacity: u64,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use serde::{Deserialize, Serialize};
+
 use super::attr::Attributes;
 use super::orphans::Orphans;
 use crate::metadata::{
@@ -39,7 +41,7 @@ const PAGE_ENTRIES: usize = 130;
 const FIRST_PAGE_ENTRIES: usize = 16;
 
 /// A directory entry as returned by `readdir`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DirEntry {
     /// The entry's name as raw bytes.
     pub name: Vec<u8>,

@@ -190,6 +190,17 @@ impl Syncs {
         Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
     }
 
+    pub fn waits_on_close(&self, ino: Ino) -> Result<bool> {
+        Ok(self.policies.policy_of(ino)?.wait_on == WaitOn::Close)
+    }
+
+    /// Returns whether a close at `ino` also waits for the names.
+    pub fn journals_on_close(&self, ino: Ino) -> Result<bool> {
+        let policy = self.policies.policy_of(ino)?;
+        Ok(policy.wait_on == WaitOn::Close
+            && self.journal.serves(&Quorum { policy, with_metadata: false }))
+    }
+
     pub fn close_waits(&self, id: HandleId) -> bool {
         self.handles.get(id).is_ok_and(|handle| {
             let waits = |policy: Policy| policy.wait_on == WaitOn::Close;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cid::multibase::Base;
+use futures_util::StreamExt;
 use reqwest::header::HeaderValue;
 use reqwest::{Body, Client, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
@@ -13,8 +14,8 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::messages::{
-    BLOCK_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER, UPLOAD_PATH,
-    UploadTarget,
+    BLOCK_PATH, MOUNT_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
+    UPLOAD_PATH, UploadTarget,
 };
 use crate::backends::http_client::TransportFailure;
 use crate::backends::peer::members::SERVER_NAME;
@@ -22,8 +23,10 @@ use crate::daemon::cluster::directory::Member;
 use crate::protocol::request::decode;
 use crate::types::Cid;
 use crate::types::error::{Error, Result, busy, usage};
+use crate::vfs::forward::{Connection, PROTOCOL_VERSION};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Detects a vanished peer during a request that has no timeout.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum number of journal records in flight to one peer.
@@ -137,6 +140,35 @@ impl Peer {
 
     pub async fn block(&self, id: &Cid, timeout: Duration) -> Result<Bytes, PeerError> {
         self.send(self.client.get(self.url(&format!("{BLOCK_PATH}{id}"))).timeout(timeout)).await
+    }
+
+    /// Opens a connection of its own for a mount's calls, on the current runtime.
+    pub async fn connect_mount(&self, authorization: &HeaderValue) -> Result<Arc<Connection>> {
+        let client = Self::new(&self.id, &self.member, authorization)?.client;
+        let (connection, calls) = Connection::new();
+        let request = client
+            .post(self.url(&format!("{MOUNT_PATH}{PROTOCOL_VERSION}")))
+            .body(Body::wrap(calls));
+        let handshake = async {
+            let response = request
+                .send()
+                .await
+                .map_err(|error| self.error(TransportFailure::of(error).1, true))?;
+            match response.status() {
+                StatusCode::OK => Ok(response),
+                StatusCode::CONFLICT => Err(busy(response.text().await.map_err(busy)?)),
+                status => Err(self.error(format!("HTTP status {status}"), true).into()),
+            }
+        };
+        let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+            .await
+            .map_err(|_| self.error("timed out".to_owned(), true))??;
+        let answers = axum::body::Body::new(Body::from(response)).into_data_stream();
+        tokio::spawn(
+            Arc::clone(&connection)
+                .receive(answers.map(|chunk| chunk.map_err(std::io::Error::other))),
+        );
+        Ok(connection)
     }
 
     pub async fn upload(&self, target: &UploadTarget, data: Body) -> Result<Reply, PeerError> {

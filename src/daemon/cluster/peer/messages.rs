@@ -15,6 +15,8 @@ pub(crate) const RECORD_PATH: &str = "/v1/record";
 /// Takes file data, with an [`UploadTarget`] in the header [`TARGET_HEADER`].
 pub(crate) const UPLOAD_PATH: &str = "/v1/upload";
 pub(crate) const TARGET_HEADER: &str = "cairn-target";
+/// Followed by the protocol's version. Both bodies stream the frames of `vfs::forward`.
+pub(crate) const MOUNT_PATH: &str = "/v1/mount/";
 /// Followed by a CID.
 pub(crate) const BLOCK_PATH: &str = "/v1/block/";
 

@@ -17,19 +17,20 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::messages::{
-    BLOCK_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
+    BLOCK_PATH, MOUNT_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget, Uploaded,
 };
 use crate::backends::ErrorKind;
 use crate::backends::peer::members::STORE_PATH;
 use crate::backends::peer::wire::Said;
 use crate::daemon::cluster::elector::Elector;
-use crate::daemon::placement::{Placement, placement};
+use crate::daemon::placement::{Placement, describes_file, placement};
 use crate::metadata::EventKind;
 use crate::node::auth::credentials::bearer_token;
 use crate::protocol::handler::Written;
 use crate::protocol::request::{Message, encode};
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
+use crate::vfs::forward::{PROTOCOL_VERSION, serve};
 use crate::volume::record_event;
 
 /// How long the leader holds a request for changes while there are none.
@@ -55,6 +56,7 @@ pub(crate) fn router(elector: Arc<Elector>, store: Option<Router>) -> Router {
         .route(RECORD_PATH, post(record))
         .route(UPLOAD_PATH, post(upload))
         .route(&format!("{BLOCK_PATH}{{cid}}"), get(block))
+        .route(&format!("{MOUNT_PATH}{{version}}"), post(mount))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(server.clone(), authenticate))
         .with_state(server);
@@ -136,7 +138,9 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
     match request {
         PeerRequest::Call(request) => {
             let message = Message::from_wire(request)?;
-            if !matches!(placement(&message), Placement::Leader | Placement::LeaderIfAny) {
+            if !matches!(placement(&message), Placement::Leader | Placement::LeaderIfAny)
+                && !describes_file(&message)
+            {
                 return Err(Error::new(ErrorCode::Denied, "this operation cannot be forwarded"));
             }
             state.call_here(&message, 0, &mut |_| {})
@@ -228,6 +232,36 @@ async fn upload(State(server): State<Server>, headers: HeaderMap, body: Body) ->
         return Json(Reply::NotLeader);
     }
     Json(server.receive_upload(&headers, body).await.into())
+}
+
+async fn mount(
+    State(server): State<Server>,
+    Path(version): Path<u32>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let admit = move |elector: &Elector| {
+        if version != PROTOCOL_VERSION {
+            return Err(usage("the leader runs another version of cairn, with another protocol"));
+        }
+        let mount = elector
+            .mount
+            .upgrade()
+            .ok_or_else(|| usage("the leader has no mount with writes=forward"))?;
+        mount.admit(
+            &bearer_token(&headers)
+                .and_then(|token| elector.node.member_with(token))
+                .unwrap_or_default(),
+        )
+    };
+    match server.blocking(admit).await {
+        Ok(session) => Body::new(serve(
+            session,
+            body.into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other)),
+        ))
+        .into_response(),
+        Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
+    }
 }
 
 async fn block(State(server): State<Server>, Path(id): Path<String>) -> Response {

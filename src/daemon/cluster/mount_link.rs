@@ -1,0 +1,154 @@
+//! Keeps a mount with `writes=forward` linked to the leader, and admits the others' mounts there.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::node::Node;
+use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::runtime::{Bridge, Shutdown, Worker};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed};
+use crate::vfs::ActiveVfs;
+use crate::vfs::forward::{ForwardingVfs, Host, Link, Session};
+
+const TICK: Duration = Duration::from_millis(50);
+/// How long calls wait for a leader, in addition to the lease. Then the mount is read-only.
+const FAILOVER_WAIT: Duration = Duration::from_secs(25);
+
+/// The circumstances that a link depends on.
+#[derive(Clone, PartialEq, Eq)]
+struct Target {
+    leader: String,
+    epoch: u64,
+    lease: i64,
+}
+
+pub(crate) struct MountLink {
+    node: Arc<Node>,
+    bridge: Bridge,
+    pub(super) host: Host,
+    pub fs: Arc<ForwardingVfs>,
+    /// Why the mount has no link to the leader.
+    problem: Mutex<Option<String>>,
+    stop: Shutdown,
+}
+
+fn own_tree(host: &Host, node: &Node) -> Result<Link> {
+    host.admit(&node.id, false, Box::new(|| true))
+        .map(Link::Local)
+        .ok_or_else(|| busy("the leader is handing over"))
+}
+
+impl MountLink {
+    pub(super) fn new(node: &Arc<Node>, active: &Arc<ActiveVfs>) -> Result<Arc<Self>> {
+        let host = Host::new(active);
+        let fs = ForwardingVfs::new(
+            active,
+            own_tree(&host, node)?,
+            (node.options.url.lease + FAILOVER_WAIT) * 2,
+        );
+        let bridge = active.get().bridge().clone();
+        Ok(Arc::new(Self {
+            node: Arc::clone(node),
+            bridge,
+            host,
+            fs,
+            problem: Mutex::default(),
+            stop: Shutdown::default(),
+        }))
+    }
+
+    pub(super) fn start(self: &Arc<Self>) -> Result<()> {
+        let this = Arc::clone(self);
+        Worker::new("cairn-forward").run(move || this.run()).map_err(failed)
+    }
+
+    pub(super) fn stop(&self) {
+        self.stop.trigger();
+        drop(self.host.drain(&self.node.id));
+        self.fs.current_link().ended().cancel();
+    }
+
+    pub(super) fn is_linked(&self) -> bool {
+        let link = self.fs.current_link();
+        link.is_writable() && !link.ended().is_cancelled()
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem
+            .lock()
+            .as_ref()
+            .map(|cause| format!("its mount cannot forward writes: {cause}"))
+    }
+
+    /// Begins a session for the member `id`, which lasts for this term and that member's lease.
+    pub(super) fn admit(&self, id: &str) -> Result<Arc<Session>> {
+        let view = self.node.view();
+        if view.members.get(id).is_none_or(|member| member.role == ClusterRole::Leecher) {
+            return Err(Error::new(ErrorCode::Denied, "only a master or a worker may write"));
+        }
+        let refusal = || busy(format!("node \"{}\" accepts no changes", self.node.id));
+        let epoch =
+            self.node.leading_epoch().filter(|_| !self.stop.is_triggered()).ok_or_else(refusal)?;
+        let lease = view.lease_of(id);
+        let node = Arc::clone(&self.node);
+        let member = id.to_owned();
+        let is_valid =
+            move || node.leading_epoch() == Some(epoch) && node.view().lease_of(&member) == lease;
+        self.host.admit(id, true, Box::new(is_valid)).ok_or_else(refusal)
+    }
+
+    fn target(&self) -> Option<Target> {
+        let leader = self.node.view().leader.clone()?;
+        Some(Target { leader: leader.node, epoch: leader.epoch, lease: self.node.valid_lease()? })
+    }
+
+    fn connect(&self, target: &Target) -> Result<Link> {
+        if target.leader == self.node.id {
+            return self.admit(&target.leader).map(Link::Local);
+        }
+        let peer = self.node.peer(&target.leader).filter(|peer| peer.member.forwards);
+        let peer = peer.ok_or_else(|| {
+            failed(format!(
+                "the leader, node \"{}\", is not mounted with writes=forward",
+                target.leader
+            ))
+        })?;
+        // The lease's runtime must not carry file data.
+        self.bridge.block_on(peer.connect_mount(&self.node.access.authorization)).map(Link::Remote)
+    }
+
+    fn run(&self) {
+        let mut linked = None;
+        let mut last_linked = Instant::now();
+        while !self.stop.wait(TICK) {
+            self.host.sweep();
+            let target = self.target();
+            if self.is_linked() {
+                last_linked = Instant::now();
+                if target == linked {
+                    continue;
+                }
+                self.fs.current_link().ended().cancel();
+            }
+            let connected = target.as_ref().map(|target| self.connect(target)).transpose();
+            *self.problem.lock() = connected.as_ref().err().map(ToString::to_string);
+            let is_overdue = self.node.has_left()
+                || last_linked.elapsed() >= self.node.options.url.lease + FAILOVER_WAIT;
+            if let Ok(Some(link)) = connected {
+                self.fs.set_link(link);
+                linked = target;
+            } else if is_overdue
+                && self.fs.current_link().ended().is_cancelled()
+                && let Ok(link) = own_tree(&self.host, &self.node)
+            {
+                tracing::warn!(
+                    cause = self.problem(),
+                    "the mount is read-only until it reaches a leader"
+                );
+                self.fs.set_link(link);
+            }
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Converts lock requests, which the kernel sends only to a mount that forwards its calls.
+
+use fuser::{Errno, INodeNo, LockOwner, ReplyLock};
+
+use crate::types::Ino;
+use crate::vfs::forward::{Lock, LockMode};
+
+pub(super) fn decode_lock(
+    ino: INodeNo,
+    owner: LockOwner,
+    first: u64,
+    last: u64,
+    kind: i32,
+    pid: u32,
+) -> Result<Lock, Errno> {
+    let mode = match kind {
+        libc::F_RDLCK => LockMode::Shared,
+        libc::F_WRLCK => LockMode::Exclusive,
+        libc::F_UNLCK => LockMode::Unlocked,
+        _ => return Err(Errno::EINVAL),
+    };
+    Ok(Lock { ino: Ino(ino.0), owner: owner.0, is_flock: false, mode, first, last, pid })
+}
+
+pub(super) fn send_conflict(reply: ReplyLock, conflict: Option<Lock>) {
+    let Some(lock) = conflict else { return reply.locked(0, 0, libc::F_UNLCK, 0) };
+    let kind = if lock.mode == LockMode::Shared { libc::F_RDLCK } else { libc::F_WRLCK };
+    reply.locked(lock.first, lock.last, kind, lock.pid);
+}

@@ -1,0 +1,144 @@
+//! A node's end of its connection to the leader, which matches answers to calls.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use super::call::{Call, Fault, MAX_WEIGHT, Outcome};
+use super::frame::{
+    Decoder, FromLeader, HEARTBEAT, Outgoing, Sender, ToLeader, channel, encode, malformed,
+};
+use crate::runtime::Cancel;
+
+/// Changes are held back after this many missed heartbeats, so that they can go to the next leader.
+const MISSED_HEARTBEATS: u32 = 3;
+
+struct State {
+    /// `None` once the connection has ended.
+    frames: Option<Sender>,
+    pending: HashMap<u64, (oneshot::Sender<Outcome>, OwnedSemaphorePermit)>,
+    heard: Instant,
+    is_drained: bool,
+}
+
+pub(crate) struct Connection {
+    state: Mutex<State>,
+    weight: Arc<Semaphore>,
+    last_id: AtomicU64,
+    pub(super) ended: Cancel,
+}
+
+/// Cancels a call whose caller has stopped waiting.
+struct CallGuard<'c>(&'c Connection, u64);
+
+impl Drop for CallGuard<'_> {
+    fn drop(&mut self) {
+        let state = self.0.state.lock();
+        if state.pending.contains_key(&self.1)
+            && let Some(frames) = &state.frames
+            && let Ok(frame) = encode(&ToLeader::Cancel(self.1))
+        {
+            // The end of the connection cancels the call too.
+            drop(frames.send((frame, None)));
+        }
+    }
+}
+
+impl Connection {
+    /// Returns the connection and the body of its request.
+    pub fn new() -> (Arc<Self>, Outgoing) {
+        let (frames, body) = channel();
+        let state = State {
+            frames: Some(frames),
+            pending: HashMap::new(),
+            heard: Instant::now(),
+            is_drained: false,
+        };
+        let connection = Self {
+            state: Mutex::new(state),
+            weight: Arc::new(Semaphore::new(MAX_WEIGHT)),
+            last_id: AtomicU64::default(),
+            ended: Cancel::default(),
+        };
+        (Arc::new(connection), body)
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.state.lock().is_drained
+    }
+
+    pub(super) async fn call(&self, call: Call) -> Outcome {
+        let weight = Arc::clone(&self.weight)
+            .acquire_many_owned(call.weight())
+            .await
+            .map_err(|_| Fault::NotRun)?;
+        if !call.is_repeatable()
+            && self.state.lock().heard.elapsed() > HEARTBEAT * MISSED_HEARTBEATS
+        {
+            return Err(Fault::NotRun);
+        }
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
+        let frame = encode(&ToLeader::Call(id, Box::new(call))).map_err(|_| Errno::TOOBIG)?;
+        let (sender, answer) = oneshot::channel();
+        {
+            let mut state = self.state.lock();
+            state
+                .frames
+                .as_ref()
+                .and_then(|frames| frames.send((frame, None)).ok())
+                .ok_or(Fault::NotRun)?;
+            state.pending.insert(id, (sender, weight));
+        }
+        let _guard = CallGuard(self, id);
+        answer
+            .await
+            .unwrap_or_else(|_| Err(if self.is_drained() { Fault::NotRun } else { Fault::Unknown }))
+    }
+
+    /// Reads the body of the response until the connection ends.
+    pub async fn receive(self: Arc<Self>, input: impl Stream<Item = io::Result<Bytes>> + Unpin) {
+        tokio::select! {
+            result = self.deliver(input) => if let Err(error) = result {
+                tracing::warn!(%error, "closing the mount's connection to the leader");
+            },
+            () = self.ended.cancelled() => {}
+        }
+        self.ended.cancel();
+        let mut state = self.state.lock();
+        state.frames = None;
+        state.pending.clear();
+    }
+
+    async fn deliver(
+        &self,
+        mut input: impl Stream<Item = io::Result<Bytes>> + Unpin,
+    ) -> io::Result<()> {
+        let mut decoder = Decoder::default();
+        while decoder.fill(&mut input).await? {
+            self.state.lock().heard = Instant::now();
+            while let Some(message) = decoder.take()? {
+                let FromLeader::Answer(id, outcome) = message else {
+                    self.state.lock().is_drained = true;
+                    return Ok(());
+                };
+                let (caller, _) = self
+                    .state
+                    .lock()
+                    .pending
+                    .remove(&id)
+                    .ok_or_else(|| malformed("an answer to no call"))?;
+                // The caller may have been interrupted.
+                drop(caller.send(outcome));
+            }
+        }
+        Ok(())
+    }
+}

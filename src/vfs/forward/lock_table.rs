@@ -1,0 +1,271 @@
+//! The POSIX and `flock` locks of a whole cluster. A released lock goes to its longest waiter, so
+//! the leader's own programs cannot starve the others.
+
+use std::collections::{HashMap, HashSet};
+
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::types::Ino;
+
+/// Ranges that one session may hold.
+const MAX_LOCKS: usize = 16_384;
+/// Its waiting requests. They must leave room for other calls in `MAX_WEIGHT`.
+const MAX_WAITERS: usize = 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LockMode {
+    Shared,
+    Exclusive,
+    Unlocked,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lock {
+    pub ino: Ino,
+    /// The kernel's number for a process or an open file.
+    pub owner: u64,
+    /// These never conflict with POSIX locks.
+    pub is_flock: bool,
+    pub mode: LockMode,
+    pub first: u64,
+    pub last: u64,
+    pub pid: u32,
+}
+
+impl Lock {
+    pub const END: u64 = i64::MAX as u64;
+
+    /// Returns the request that releases everything that its owner has on the file.
+    pub(super) fn release(self) -> Self {
+        Self { mode: LockMode::Unlocked, first: 0, last: Self::END, ..self }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Claim {
+    session: u64,
+    lock: Lock,
+}
+
+impl Claim {
+    fn owner(&self) -> (u64, u64, bool) {
+        (self.session, self.lock.owner, self.lock.is_flock)
+    }
+
+    fn blocks(&self, wanted: &Self) -> bool {
+        wanted.lock.mode != LockMode::Unlocked
+            && self.owner() != wanted.owner()
+            && self.lock.is_flock == wanted.lock.is_flock
+            && self.lock.first <= wanted.lock.last
+            && wanted.lock.first <= self.lock.last
+            && [self.lock.mode, wanted.lock.mode].contains(&LockMode::Exclusive)
+    }
+}
+
+struct Waiter {
+    claim: Claim,
+    ticket: u64,
+    granted: oneshot::Sender<()>,
+}
+
+#[derive(Default)]
+pub(super) struct LockTable {
+    held: HashMap<Ino, Vec<Claim>>,
+    /// The number of ranges of each session.
+    counts: HashMap<u64, usize>,
+    waiters: Vec<Waiter>,
+}
+
+impl LockTable {
+    fn blockers(&self, wanted: Claim) -> impl Iterator<Item = &Claim> {
+        self.held
+            .get(&wanted.lock.ino)
+            .into_iter()
+            .flatten()
+            .filter(move |held| held.blocks(&wanted))
+    }
+
+    /// Returns a lock that is in the way. That of another machine has the process ID 0.
+    pub fn test(&self, session: u64, lock: Lock) -> Option<Lock> {
+        let found = self.blockers(Claim { session, lock }).next()?;
+        Some(Lock { pid: if found.session == session { found.lock.pid } else { 0 }, ..found.lock })
+    }
+
+    pub fn holds(&self, session: u64, lock: Lock) -> bool {
+        let owner = Claim { session, lock }.owner();
+        self.held.get(&lock.ino).is_some_and(|all| all.iter().any(|held| held.owner() == owner))
+    }
+
+    /// Replaces the owner's locks in the range, and merges neighbours of one mode.
+    fn apply(&mut self, claim: Claim) {
+        let Claim { session, lock } = claim;
+        let before = self.held.remove(&lock.ino).unwrap_or_default();
+        let mut merged = lock;
+        let mut after = Vec::new();
+        for held in &before {
+            let old = held.lock;
+            if held.owner() != claim.owner()
+                || old.last + 1 < lock.first
+                || lock.last + 1 < old.first
+            {
+                after.push(*held);
+            } else if old.mode == lock.mode {
+                merged.first = merged.first.min(old.first);
+                merged.last = merged.last.max(old.last);
+            } else {
+                let head = (old.first < lock.first).then(|| Lock { last: lock.first - 1, ..old });
+                let tail = (old.last > lock.last).then(|| Lock { first: lock.last + 1, ..old });
+                after.extend(head.into_iter().chain(tail).map(|lock| Claim { session, lock }));
+            }
+        }
+        after.extend((lock.mode != LockMode::Unlocked).then_some(Claim { session, lock: merged }));
+        let count = self.counts.entry(session).or_default();
+        *count = *count + after.len() - before.len();
+        if !after.is_empty() {
+            self.held.insert(lock.ino, after);
+        }
+    }
+
+    fn grant_waiters(&mut self) {
+        while let Some(index) =
+            self.waiters.iter().position(|waiter| self.blockers(waiter.claim).next().is_none())
+        {
+            let waiter = self.waiters.remove(index);
+            if waiter.granted.send(()).is_ok() {
+                self.apply(waiter.claim);
+            }
+        }
+    }
+
+    fn would_deadlock(&self, wanted: Claim) -> bool {
+        let mut reached = HashSet::new();
+        let mut requests = vec![wanted];
+        while let Some(request) = requests.pop() {
+            for owner in
+                self.blockers(request).map(Claim::owner).filter(|owner| reached.insert(*owner))
+            {
+                requests.extend(
+                    self.waiters
+                        .iter()
+                        .map(|waiter| waiter.claim)
+                        .filter(|claim| claim.owner() == owner),
+                );
+            }
+        }
+        reached.contains(&wanted.owner())
+    }
+
+    /// Takes, changes or releases a lock. With a `ticket`, it may instead return a wait, which fails
+    /// if it is cancelled.
+    pub fn set(
+        &mut self,
+        session: u64,
+        lock: Lock,
+        ticket: Option<u64>,
+    ) -> Result<Option<oneshot::Receiver<()>>, Errno> {
+        if lock.first > lock.last || lock.last > Lock::END {
+            return Err(Errno::INVAL);
+        }
+        let claim = Claim { session, lock };
+        let is_split = |held: &Claim| {
+            held.owner() == claim.owner()
+                && held.lock.first < lock.first
+                && lock.last < held.lock.last
+        };
+        if self.counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS)
+            && (lock.mode != LockMode::Unlocked
+                || self.held.get(&lock.ino).into_iter().flatten().any(is_split))
+        {
+            return Err(Errno::NOLCK);
+        }
+        if self.blockers(claim).next().is_none() {
+            self.apply(claim);
+            self.grant_waiters();
+            return Ok(None);
+        }
+        let ticket = ticket.ok_or(Errno::AGAIN)?;
+        if self.waiters.iter().filter(|waiter| waiter.claim.session == session).count()
+            >= MAX_WAITERS
+        {
+            return Err(Errno::NOLCK);
+        }
+        if lock.is_flock {
+            // As flock(2) describes, a conversion gives up the old lock.
+            self.apply(Claim { session, lock: lock.release() });
+        } else if self.would_deadlock(claim) {
+            return Err(Errno::DEADLK);
+        }
+        let (granted, wait) = oneshot::channel();
+        self.waiters.push(Waiter { claim, ticket, granted });
+        self.grant_waiters();
+        Ok(Some(wait))
+    }
+
+    pub fn cancel(&mut self, session: u64, ticket: u64) {
+        self.waiters.retain(|waiter| (waiter.claim.session, waiter.ticket) != (session, ticket));
+    }
+
+    pub fn remove_session(&mut self, session: u64) {
+        self.waiters.retain(|waiter| waiter.claim.session != session);
+        self.counts.remove(&session);
+        self.held.retain(|_, all| {
+            all.retain(|held| held.session != session);
+            !all.is_empty()
+        });
+        self.grant_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LockMode::{Exclusive, Shared, Unlocked};
+    use super::*;
+
+    fn range(mode: LockMode, first: u64, last: u64) -> Lock {
+        Lock { ino: Ino(2), owner: 1, is_flock: false, mode, first, last, pid: 7 }
+    }
+
+    #[test]
+    fn ranges_behave_like_a_mode_for_each_byte() {
+        for seed in 0..200 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut table = LockTable::default();
+            let mut model = [[Unlocked; 12]; 3];
+            for _ in 0..100 {
+                let session = random.usize(..3);
+                let first = random.usize(..12);
+                let last = random.usize(first..12);
+                let mode = [Shared, Exclusive, Unlocked][random.usize(..3)];
+                let mut others = (0..3)
+                    .filter(|other| *other != session)
+                    .flat_map(|other| &model[other][first..=last]);
+                let is_free = mode == Unlocked
+                    || others.all(|held| *held == Unlocked || [*held, mode] == [Shared; 2]);
+                let result =
+                    table.set(session as u64, range(mode, first as u64, last as u64), None);
+                assert_eq!(result.is_ok(), is_free, "seed {seed}");
+                if is_free {
+                    model[session][first..=last].fill(mode);
+                    let runs =
+                        model[session].chunk_by(|a, b| a == b).filter(|run| run[0] != Unlocked);
+                    assert_eq!(table.counts[&(session as u64)], runs.count(), "seed {seed}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn waiters_take_turns_and_deadlocks_are_refused() {
+        let mut table = LockTable::default();
+        table.set(1, range(Exclusive, 0, 0), None).unwrap();
+        table.set(2, range(Exclusive, 1, 1), None).unwrap();
+        let mut waits = [2, 3, 4]
+            .map(|session| table.set(session, range(Exclusive, 0, 0), Some(9)).unwrap().unwrap());
+        assert_eq!(table.set(1, range(Shared, 1, 1), Some(9)).unwrap_err(), Errno::DEADLK);
+        table.cancel(2, 9);
+        table.remove_session(1);
+        assert_eq!(waits.each_mut().map(|wait| wait.try_recv().is_ok()), [false, true, false]);
+    }
+}

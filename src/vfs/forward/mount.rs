@@ -1,0 +1,360 @@
+//! The filesystem of a mount with `writes=forward`.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+
+use super::call::{Answer, Call, Data, Edit, OpenTarget, Query, extract};
+use super::client::Client;
+use super::files::OpenFiles;
+use super::held_locks::HeldLocks;
+use super::link::Link;
+use super::lock_table::Lock;
+use super::locking::{Closing, Interruptible, LockRequest};
+use super::pages::Pages;
+use super::task::{off_runtime, steps_of};
+use crate::metadata::{InodeFlags, NewNode, RenameMode};
+use crate::runtime::Cancel;
+use crate::types::{Ino, Name};
+use crate::vfs::active::ActiveVfs;
+use crate::vfs::caller::{CALLING_THREAD, Caller};
+use crate::vfs::error::Result;
+use crate::vfs::handle::{HandleId, OpenOptions};
+use crate::vfs::interface::{Entry, Lookup, Opened, Operations, Position, Response, WriteMode};
+use crate::vfs::ops::attr::{SetAttr, StatFs};
+use crate::vfs::ops::dir::DirEntry;
+use crate::vfs::ops::xattr::VIRTUAL_PREFIX;
+
+/// How long a request keeps its thread while it waits for the leader.
+const THREAD_PATIENCE: Duration = Duration::from_millis(2);
+
+pub(crate) struct ForwardingVfs {
+    client: Arc<Client>,
+    interruptible: Interruptible,
+}
+
+impl ForwardingVfs {
+    pub fn new(own: &Arc<ActiveVfs>, link: Link, patience: Duration) -> Arc<Self> {
+        let client = Client {
+            own: Arc::clone(own),
+            bridge: own.get().bridge().clone(),
+            link: RwLock::new(Arc::new(link)),
+            files: OpenFiles::default(),
+            held: HeldLocks::default(),
+            pages: Pages::new(),
+            patience,
+        };
+        Arc::new(Self { client: Arc::new(client), interruptible: Arc::default() })
+    }
+
+    pub fn current_link(&self) -> Arc<Link> {
+        Arc::clone(&self.client.link.read())
+    }
+
+    /// Ends the current link, and continues on another.
+    pub fn set_link(&self, link: Link) {
+        let client = &self.client;
+        let link = Arc::new(link);
+        self.current_link().ended().cancel();
+        *client.link.write() = Arc::clone(&link);
+        client.pages.invalidate_all();
+        client
+            .bridge
+            .spawn(off_runtime(client.bridge.clone(), Arc::clone(client).reopen_all(link)));
+    }
+
+    /// Starts `work`. On the leader, work that `may_sync` stays off the threads that read requests.
+    fn run<T: 'static, F>(
+        &self,
+        may_sync: bool,
+        work: impl FnOnce(Arc<Client>, u32) -> F,
+    ) -> Response<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let steps = steps_of(
+            &self.client.bridge,
+            THREAD_PATIENCE,
+            work(Arc::clone(&self.client), CALLING_THREAD.get()),
+        );
+        if may_sync && matches!(*self.current_link(), Link::Local(_)) {
+            Response::Blocking(steps)
+        } else {
+            Response::start(steps)
+        }
+    }
+
+    fn call<T: 'static>(&self, call: Call, take: fn(Answer) -> Result<T>) -> Response<T> {
+        let may_sync = match &call {
+            Call::Query(Query::GetXattr { name, .. }) => name.starts_with(VIRTUAL_PREFIX),
+            Call::Query(_) | Call::Write { .. } => false,
+            _ => true,
+        };
+        self.run(may_sync, |client, thread| async move { take(client.call(call, thread).await?) })
+    }
+
+    fn query<T: 'static>(&self, query: Query, take: fn(Answer) -> Result<T>) -> Response<T> {
+        self.call(Call::Query(query), take)
+    }
+
+    fn edit(&self, ino: Ino, edit: Edit) -> Response<()> {
+        self.call(Call::Edit { ino, edit, writer: None }, extract!(Answer::Done => ()))
+    }
+
+    fn edit_entry(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Response<Entry> {
+        self.call(Call::Edit { ino, edit, writer }, extract!(Answer::Entry(entry) => *entry))
+    }
+
+    fn open_new(&self, target: OpenTarget, options: OpenOptions) -> Response<(Entry, Opened)> {
+        self.run(false, |client, thread| async move { client.open(target, options, thread).await })
+    }
+
+    /// Returns some of the entries after `cookie`, or none at the end.
+    pub fn list(&self, ino: Ino, cookie: u64) -> Response<Vec<DirEntry>> {
+        self.query(Query::List { ino, cookie }, extract!(Answer::Listing(entries) => entries))
+    }
+
+    pub fn test_lock(&self, lock: Lock) -> Response<Option<Lock>> {
+        self.query(Query::TestLock(lock), extract!(Answer::Conflict(found) => found))
+    }
+
+    /// Only [`Self::interrupt`] with the number of this `request` may end it early.
+    pub fn set_lock(
+        &self,
+        request: u64,
+        handle: HandleId,
+        lock: Lock,
+        waits: bool,
+    ) -> Response<()> {
+        let interrupted = Cancel::default();
+        let interruptible = Arc::clone(&self.interruptible);
+        interruptible.lock().insert(request, interrupted.clone());
+        self.run(true, |client, _| async move {
+            let result =
+                LockRequest { client, handle, lock, ticket: waits.then_some(request), interrupted }
+                    .run()
+                    .await;
+            interruptible.lock().remove(&request);
+            result
+        })
+    }
+
+    pub fn interrupt(&self, request: u64) {
+        self.interruptible.lock().get(&request).into_iter().for_each(Cancel::cancel);
+    }
+}
+
+impl Operations for ForwardingVfs {
+    fn is_shared(&self) -> bool {
+        true
+    }
+
+    fn allow_direct_io(&self) {
+        self.client.pages.allows_direct_io.store(true, Ordering::Relaxed);
+    }
+
+    fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
+        self.query(
+            Query::Lookup { parent, name: name.to_vec() },
+            extract!(Answer::Entry(entry) => Lookup::Found(*entry)),
+        )
+    }
+
+    /// The leader lets references expire instead.
+    fn forget(&self, _: Ino, _: u64) {}
+
+    fn forget_all(&self) {}
+
+    fn attributes(&self, ino: Ino) -> Response<Entry> {
+        self.query(Query::Attributes(ino), extract!(Answer::Entry(entry) => *entry))
+    }
+
+    fn revalidate(&self, ino: Ino) -> Response<Entry> {
+        self.attributes(ino)
+    }
+
+    fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry> {
+        self.edit_entry(
+            ino,
+            Edit::SetAttributes(SetAttr { handle: None, ..set }),
+            set.handle.filter(|_| set.size.is_some()),
+        )
+    }
+
+    fn flags(&self, ino: Ino) -> Response<InodeFlags> {
+        self.query(Query::Flags(ino), extract!(Answer::Flags(flags) => flags))
+    }
+
+    fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()> {
+        self.edit(ino, Edit::SetFlags { flags, caller })
+    }
+
+    fn read_link(&self, ino: Ino) -> Response<Vec<u8>> {
+        self.query(Query::ReadLink(ino), extract!(Answer::Data(target) => target.0.into()))
+    }
+
+    fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry> {
+        self.edit_entry(parent, Edit::Make { name: name.clone(), node }, None)
+    }
+
+    fn create(
+        &self,
+        parent: Ino,
+        name: &Name,
+        node: NewNode,
+        options: OpenOptions,
+        is_exclusive: bool,
+    ) -> Response<(Entry, Opened)> {
+        self.open_new(
+            OpenTarget::New { parent, name: Some(name.clone()), node, is_exclusive },
+            options,
+        )
+    }
+
+    fn create_unnamed(
+        &self,
+        parent: Ino,
+        node: NewNode,
+        options: OpenOptions,
+        is_linkable: bool,
+    ) -> Response<(Entry, Opened)> {
+        self.open_new(
+            OpenTarget::New { parent, name: None, node, is_exclusive: !is_linkable },
+            options,
+        )
+    }
+
+    fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
+        self.edit_entry(parent, Edit::Link { source: ino, name }, None)
+    }
+
+    fn unlink(&self, parent: Ino, name: Name) -> Response<()> {
+        self.edit(parent, Edit::Unlink(name))
+    }
+
+    fn remove_directory(&self, parent: Ino, name: &Name) -> Response<()> {
+        self.edit(parent, Edit::RemoveDirectory(name.clone()))
+    }
+
+    fn rename(
+        &self,
+        parent: Ino,
+        name: Name,
+        new_parent: Ino,
+        new_name: Name,
+        mode: RenameMode,
+    ) -> Response<()> {
+        self.edit(
+            new_parent,
+            Edit::Rename { old_parent: parent, old_name: name, name: new_name, mode },
+        )
+    }
+
+    fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
+        self.run(false, |client, thread| async move {
+            Ok(client.open(OpenTarget::Existing(ino), options, thread).await?.1)
+        })
+    }
+
+    /// Another machine may change any file.
+    fn lend(&self, _: Ino, _: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()> {
+        Ok(())
+    }
+
+    fn read(&self, at: Position, len: usize) -> Response<Bytes> {
+        self.run(false, |client, _| async move { client.read(at, len).await })
+    }
+
+    fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
+        self.call(
+            Call::Write { at, data: Data(Bytes::copy_from_slice(data)), mode },
+            extract!(Answer::Done => ()),
+        )
+    }
+
+    fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
+        self.call(
+            Call::Allocate { at, len, mode, caller: caller.resolved() },
+            extract!(Answer::Done => ()),
+        )
+    }
+
+    fn seek(&self, from: Position, to_hole: bool) -> Response<u64> {
+        self.query(Query::Seek { from, to_hole }, extract!(Answer::Number(offset) => offset))
+    }
+
+    fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64> {
+        self.call(
+            Call::Copy { from, to, len, caller: caller.resolved() },
+            extract!(Answer::Number(copied) => copied),
+        )
+    }
+
+    fn flush(&self, id: HandleId, owner: u64) -> Response<()> {
+        let is_dirty = self.client.files.get(id).is_ok_and(|file| file.unflushed().is_some());
+        self.run(is_dirty, |client, _| async move {
+            let mut locks = client.held.on(client.files.get(id)?.ino);
+            locks.retain(|held| held.lock.owner == owner && !held.lock.is_flock);
+            let closing = Closing { client, locks };
+            let flushed = closing.client.sync(id, false).await;
+            flushed.and(closing.release().await)
+        })
+    }
+
+    fn fsync(&self, id: HandleId) -> Response<()> {
+        self.run(true, |client, _| async move { client.sync(id, true).await })
+    }
+
+    /// The handle has stayed dirty, so its close flushes again.
+    fn interrupted(&self, _: HandleId) {}
+
+    fn release(&self, id: HandleId) -> Response<()> {
+        self.run(false, |client, _| async move {
+            let file = client.files.get(id)?;
+            client.files.remove(&file);
+            let mut locks = client.held.on(file.ino);
+            locks.retain(|held| held.handle == id);
+            Closing { client, locks }.release().await
+        })
+    }
+
+    fn sync_directory(&self, ino: Ino) -> Response<()> {
+        self.call(Call::SyncDirectory(ino), extract!(Answer::Done => ()))
+    }
+
+    fn stat_fs(&self, ino: Ino) -> Response<StatFs> {
+        self.query(Query::StatFs(ino), extract!(Answer::StatFs(stat) => stat))
+    }
+
+    fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
+        let caller = if name.starts_with(VIRTUAL_PREFIX) { caller.resolved() } else { caller };
+        self.query(
+            Query::GetXattr { ino, name: name.to_vec(), caller },
+            extract!(Answer::Data(value) => value.0.into()),
+        )
+    }
+
+    fn set_xattr(
+        &self,
+        ino: Ino,
+        name: Vec<u8>,
+        value: Vec<u8>,
+        flags: i32,
+        caller: Caller,
+    ) -> Response<()> {
+        self.edit(ino, Edit::SetXattr { name, value, flags, caller: caller.resolved() })
+    }
+
+    fn list_xattrs(&self, ino: Ino) -> Response<Vec<Vec<u8>>> {
+        self.query(Query::ListXattrs(ino), extract!(Answer::Names(names) => names))
+    }
+
+    fn remove_xattr(&self, ino: Ino, name: Vec<u8>) -> Response<()> {
+        self.edit(ino, Edit::RemoveXattr(name))
+    }
+}

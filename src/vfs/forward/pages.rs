@@ -1,0 +1,119 @@
+//! The data that a node may read without asking the leader: the kernel's pages, and sealed content.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+
+use crate::content::Link;
+use crate::runtime::buffers;
+use crate::types::{Cid, Ino, Timestamp};
+use crate::vfs::active::{CACHED_FILES, SHARED_TTL};
+use crate::vfs::appends::may_grow;
+use crate::vfs::error::Result;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::{HandleId, OpenOptions};
+use crate::vfs::interface::{Entry, Opened};
+use crate::vfs::read::content::PrefetchSource;
+use crate::vfs::read::demand_fetch::DemandFetch;
+use crate::vfs::read::readahead::Readahead;
+
+const STRIPES: usize = 1024;
+
+pub(super) struct Pages {
+    pub allows_direct_io: AtomicBool,
+    /// Each file's version and ctime at its last open.
+    opened: Cache<Ino, (u64, Timestamp)>,
+    /// Count the occasions on which a program may have learnt of a change to a file, or to any.
+    generations: Vec<AtomicU64>,
+    locks: AtomicU64,
+}
+
+impl Pages {
+    pub fn new() -> Self {
+        Self {
+            allows_direct_io: AtomicBool::default(),
+            opened: Cache::new(CACHED_FILES),
+            generations: (0..STRIPES).map(|_| AtomicU64::default()).collect(),
+            locks: AtomicU64::default(),
+        }
+    }
+
+    pub fn generation(&self, ino: Ino) -> u64 {
+        self.generations[ino.0 as usize % STRIPES].load(Ordering::Acquire)
+            + self.locks.load(Ordering::Acquire)
+    }
+
+    pub fn invalidate(&self, ino: Ino) {
+        self.generations[ino.0 as usize % STRIPES].fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub fn invalidate_all(&self) {
+        self.locks.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub fn open(
+        &self,
+        id: HandleId,
+        entry: &Entry,
+        options: OpenOptions,
+        is_append_only: bool,
+        now: Timestamp,
+    ) -> Opened {
+        let stamp = (entry.record.version, entry.record.ctime);
+        let keeps_pages = self.opened.get(&entry.ino) == Some(stamp);
+        self.opened.insert(entry.ino, stamp);
+        let may_change = options.write || is_append_only || may_grow(entry.ino, &entry.record, now);
+        // The kernel would cache an append at the wrong offset.
+        let is_direct = (options.write && options.append)
+            || (may_change && self.allows_direct_io.load(Ordering::Relaxed));
+        // Every close ends the process's POSIX locks.
+        Opened { id, keeps_pages, needs_flush: true, is_direct }
+    }
+}
+
+/// A file's content, as the leader has named it.
+#[derive(Clone, Copy)]
+pub(super) struct Sealed {
+    pub cid: Cid,
+    pub size: u64,
+    pub generation: u64,
+    pub asked: Instant,
+    /// This node knows of a store that has it, and no read from there has failed.
+    pub is_reachable: bool,
+}
+
+#[derive(Default)]
+pub(super) struct SealedReader {
+    pub content: Mutex<Option<Sealed>>,
+    readahead: Readahead,
+}
+
+impl SealedReader {
+    pub fn current(&self, generation: u64) -> Option<Sealed> {
+        self.content
+            .lock()
+            .filter(|known| known.generation == generation && known.asked.elapsed() < SHARED_TTL)
+    }
+
+    /// Reads from this node's cache, which fetches from the stores.
+    pub fn read(&self, vfs: &Vfs, content: &Sealed, offset: u64, len: usize) -> Result<Bytes> {
+        let Sealed { cid, size, .. } = *content;
+        let len = size.saturating_sub(offset).min(len as u64);
+        let reader = &vfs.base.reader;
+        vfs.shared.store.note_read(&cid);
+        let result = buffers::filled(len as usize, |buffer| {
+            reader.read_content(&Link { cid, size, tsize: 0 }, None, offset, buffer)
+        });
+        let missed = result.is_err() && DemandFetch::has_missing_blocks();
+        reader.read_ahead(
+            &self.readahead,
+            &PrefetchSource { root: cid, size, leaves: None },
+            &(offset..offset + len),
+            missed,
+        );
+        result
+    }
+}

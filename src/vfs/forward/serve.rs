@@ -1,0 +1,129 @@
+//! The leader's end of a node's connection.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use rustix::io::Errno;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::call::{Call, Fault, MAX_WEIGHT};
+use super::frame::{Decoder, FromLeader, Outgoing, Sender, ToLeader, channel, encode, malformed};
+use super::session::Session;
+use super::task::off_runtime;
+use crate::runtime::Cancel;
+
+struct Server {
+    session: Arc<Session>,
+    frames: Sender,
+    weight: Arc<Semaphore>,
+    running: HashMap<u64, Cancel>,
+    tasks: JoinSet<io::Result<u64>>,
+}
+
+/// Runs the calls in `input`, and returns the body with their answers.
+pub(crate) fn serve(
+    session: Arc<Session>,
+    input: impl Stream<Item = io::Result<Bytes>> + Unpin + Send + 'static,
+) -> Outgoing {
+    let (frames, body) = channel();
+    let mut server = Server {
+        session,
+        frames,
+        weight: Arc::new(Semaphore::new(MAX_WEIGHT)),
+        running: HashMap::new(),
+        tasks: JoinSet::new(),
+    };
+    tokio::spawn(async move {
+        if let Err(error) = server.run(input).await {
+            tracing::warn!(%error, node = server.session.node, "closing the connection of a node's mount");
+        }
+        server.session.ended.cancel();
+        server.session.disconnected.cancel();
+    });
+    body
+}
+
+impl Server {
+    async fn run(
+        &mut self,
+        mut input: impl Stream<Item = io::Result<Bytes>> + Unpin,
+    ) -> io::Result<()> {
+        let session = Arc::clone(&self.session);
+        tokio::select! {
+            result = self.receive(&mut input) => return result,
+            () = session.ended.cancelled() => {}
+        }
+        while let Some(finished) = self.tasks.join_next().await {
+            finished??;
+        }
+        if session.is_drained() && self.frames.send((encode(&FromLeader::Drained)?, None)).is_ok() {
+            // Closing with unread input would reset the connection, and could discard that frame.
+            while matches!(Decoder::default().fill(&mut input).await, Ok(true)) {}
+        }
+        Ok(())
+    }
+
+    async fn receive(
+        &mut self,
+        input: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
+    ) -> io::Result<()> {
+        let mut decoder = Decoder::default();
+        while decoder.fill(input).await? {
+            loop {
+                while let Some(finished) = self.tasks.try_join_next() {
+                    self.running.remove(&finished??);
+                }
+                match decoder.take()? {
+                    Some(ToLeader::Call(id, call)) => self.start(id, *call).await?,
+                    Some(ToLeader::Cancel(id)) => self.cancel(id).await?,
+                    None => break,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn cancel(&mut self, id: u64) -> io::Result<()> {
+        while let Some(cancel) = self.running.get(&id) {
+            cancel.cancel();
+            let Some(finished) = self.tasks.join_next().await else { break };
+            self.running.remove(&finished??);
+        }
+        Ok(())
+    }
+
+    async fn start(&mut self, id: u64, call: Call) -> io::Result<()> {
+        let weight = Arc::clone(&self.weight)
+            .acquire_many_owned(call.weight())
+            .await
+            .map_err(io::Error::other)?;
+        let cancel = Cancel::default();
+        if self.running.insert(id, cancel.clone()).is_some() {
+            return Err(malformed("two calls have one number"));
+        }
+        let session = Arc::clone(&self.session);
+        let work = off_runtime(
+            session.bridge.clone(),
+            Box::pin(async move {
+                tokio::select! {
+                    biased;
+                    outcome = session.call(call) => outcome,
+                    () = cancel.cancelled() => Err(Fault::Unknown),
+                }
+            }),
+        );
+        let frames = self.frames.clone();
+        self.tasks.spawn(async move {
+            let outcome = work.await.unwrap_or(Err(Fault::Unknown));
+            let frame = encode(&FromLeader::Answer(id, outcome))
+                .or_else(|_| encode(&FromLeader::Answer(id, Err(Errno::TOOBIG.into()))))?;
+            frames.send((frame, Some(weight))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+            Ok(id)
+        });
+        Ok(())
+    }
+}

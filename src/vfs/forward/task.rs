@@ -1,0 +1,95 @@
+//! Runs futures that may block on the local disk, and so must stay off the runtime's own threads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
+use tokio::sync::Notify;
+
+use crate::runtime::{Bridge, Step};
+use crate::vfs::error::Result;
+use crate::vfs::interface::{Response, Steps};
+
+struct Signal {
+    thread: Thread,
+    is_woken: AtomicBool,
+    woken: Notify,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, Ordering::Release);
+        self.thread.unpark();
+        self.woken.notify_one();
+    }
+}
+
+/// Returns steps that poll `future`. Each keeps its thread for up to `patience`, which saves a quick
+/// reply two context switches.
+pub(super) fn steps_of<T>(
+    bridge: &Bridge,
+    patience: Duration,
+    future: impl Future<Output = Result<T>> + Send + 'static,
+) -> Steps<T> {
+    let bridge = bridge.clone();
+    let mut future = Box::pin(future);
+    Box::new(move || {
+        let signal = Arc::new(Signal {
+            thread: std::thread::current(),
+            is_woken: AtomicBool::new(false),
+            woken: Notify::new(),
+        });
+        let waker = Waker::from(Arc::clone(&signal));
+        let start = Instant::now();
+        let _runtime = bridge.enter();
+        loop {
+            if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return result.map(Step::Done);
+            }
+            while !signal.is_woken.swap(false, Ordering::AcqRel) {
+                let Some(left) = patience.checked_sub(start.elapsed()) else {
+                    return Ok(Step::wait(async move {
+                        signal.woken.notified().await;
+                        Ok(())
+                    }));
+                };
+                std::thread::park_timeout(left);
+            }
+        }
+    })
+}
+
+/// Polls `future` on the blocking pool, and holds no thread while it waits.
+pub(super) async fn off_runtime<T: Send + 'static>(
+    bridge: Bridge,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T> {
+    let mut steps = steps_of(&bridge, Duration::ZERO, async { Ok(future.await) });
+    loop {
+        let (step, rest) =
+            bridge.spawn_blocking(move || (steps(), steps)).await.map_err(|_| Errno::IO)?;
+        steps = rest;
+        match step? {
+            Step::Done(value) => return Ok(value),
+            Step::Wait(wait) => wait.await?,
+        }
+    }
+}
+
+/// Completes a response. Its steps block the thread that polls this.
+pub(super) async fn resolve<T>(response: Response<T>) -> Result<T> {
+    let mut steps = match response {
+        Response::Ready(result) => return result,
+        Response::Waiting(wait, steps) => wait.await.map(|()| steps)?,
+        Response::Blocking(steps) => steps,
+    };
+    loop {
+        match steps()? {
+            Step::Done(value) => return Ok(value),
+            Step::Wait(wait) => wait.await?,
+        }
+    }
+}
