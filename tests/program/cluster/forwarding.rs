@@ -1,0 +1,189 @@
+//! `-o writes=forward`: what programs on different nodes see of each other.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{FlockOperation, fcntl_lock};
+
+use super::site::{Site, assert_read_only, await_file, write_synced};
+use crate::support::{Mount, Random, World, wait_until};
+
+pub const NAMES: [&str; 3] = ["a", "b", "c"];
+
+pub fn mount<'w>(site: &Site<'w>, node: &str) -> Mount<'w> {
+    let store = site.world.text(&format!("{node}.store"));
+    site.world
+        .folder(node)
+        .mount_apart(&["--cluster", &site.url(node), "--store", &store, "-o", "writes=forward"])
+        .0
+}
+
+pub fn three<'w>(site: &Site<'w>) -> [Mount<'w>; 3] {
+    let mounts = NAMES.map(|node| mount(site, node));
+    site.await_stores("a", &["in_sync"; 3]);
+    for mount in &mounts {
+        wait_until("the node writes", || fs::write(mount.path("ready"), "").is_ok());
+    }
+    mounts
+}
+
+fn open(mount: &Mount<'_>, name: &str) -> File {
+    File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(mount.path(name))
+        .unwrap()
+}
+
+#[track_caller]
+fn assert_errno<T: std::fmt::Debug>(result: io::Result<T>, errno: i32) {
+    assert_eq!(result.unwrap_err().raw_os_error(), Some(errno));
+}
+
+#[test]
+fn open_sees_what_another_node_has_closed() {
+    let Some(world) = World::mountable("forwarding::close") else { return };
+    let Some(site) = Site::start(&world, "forwarding::close") else { return };
+    let mounts = three(&site);
+    let mut random = Random::new(1);
+    for round in 0..12 {
+        let writer = &mounts[round % 3];
+        let data = random.bytes([10, 10, 5000, 3 << 20][round % 4]);
+        let name = if round < 6 { "file" } else { "new" };
+        fs::write(writer.path(name), &data).unwrap();
+        fs::rename(writer.path(name), writer.path("file")).unwrap();
+        assert!(
+            mounts.iter().all(|reader| fs::read(reader.path("file")).unwrap() == data),
+            "{round}"
+        );
+    }
+    let [a, b, c] = &mounts;
+    let unlinked = open(b, "unlinked");
+    fs::remove_file(c.path("unlinked")).unwrap();
+    (&unlinked).write_all(b"kept").unwrap();
+    assert_eq!(unlinked.read_at(&mut [0; 9], 0).unwrap(), 4);
+
+    for name in ["old", "new"] {
+        fs::create_dir(b.path("dir")).unwrap();
+        fs::write(b.path("dir").join(name), name).unwrap();
+        assert_eq!(fs::read_to_string(c.path("dir").join(name)).unwrap(), name);
+        assert_errno(fs::remove_dir(c.path("dir")), libc::ENOTEMPTY);
+        fs::remove_dir_all(a.path("dir")).unwrap();
+    }
+
+    let mut log = open(c, "log");
+    log.write_all(b"synced").and_then(|()| log.sync_all()).unwrap();
+    site.cairn("a", &["snapshot", "create", "cut"]).ok();
+    assert_eq!(fs::read_to_string(b.path(".snapshots/cut/log")).unwrap(), "synced");
+    assert_read_only(fs::write(b.path(".snapshots/cut/log"), ""));
+    fs::write(b.path("small"), "small").unwrap();
+    let cid = |mount: &Mount<'_>| {
+        world
+            .cairn(&["cid", &mount.text("small")])
+            .ok()
+            .stdout
+            .split_whitespace()
+            .next()
+            .unwrap()
+            .to_owned()
+    };
+    assert_eq!(cid(b), cid(a));
+}
+
+#[test]
+fn locks_exclude_other_nodes_and_end_with_the_lease() {
+    let Some(world) = World::mountable("forwarding::locks") else { return };
+    let Some(site) = Site::start(&world, "forwarding::locks") else { return };
+    let [a, b, c] = three(&site);
+    for (holder, rival) in [(&a, &b), (&b, &a), (&b, &c)] {
+        let held = open(holder, "lock");
+        let wanted = open(rival, "lock");
+        held.lock().unwrap();
+        fcntl_lock(&held, FlockOperation::LockShared).unwrap();
+        assert!(wanted.try_lock_shared().is_err());
+        assert!(fcntl_lock(&wanted, FlockOperation::NonBlockingLockExclusive).is_err());
+        assert_eq!(world.run("flock", &["-w", "0.2", &rival.text("lock"), "true"]).code, 1);
+        drop(held);
+        fcntl_lock(&wanted, FlockOperation::NonBlockingLockExclusive).unwrap();
+        wanted.lock().unwrap();
+    }
+
+    let held = open(&b, "lock");
+    held.lock().unwrap();
+    site.revoke("b");
+    open(&c, "lock").lock().unwrap();
+    assert_errno((&held).write_all(b"late"), libc::EIO);
+    assert_errno(fs::write(b.path("guarded"), "late"), libc::EIO);
+    let mut child = world.command("touch");
+    child.arg(b.path("guarded")).stdin(held.try_clone().unwrap());
+    assert!(!child.output().unwrap().status.success());
+    world.run_ok("touch", &[&b.text("unrelated")]);
+    assert_errno(held.unlock(), libc::EIO);
+    assert!(!a.path("guarded").exists());
+    fs::write(b.path("guarded"), "again").unwrap();
+}
+
+#[test]
+fn dirty_files_outlast_a_handover_but_not_a_failover() {
+    let Some(world) = World::mountable("forwarding::handles") else { return };
+    let Some(site) = Site::start(&world, "forwarding::handles") else { return };
+    let [a, b, c] = three(&site);
+    // Otherwise each child process would flush the descriptors that it inherits.
+    site.cairn("a", &["policy", "set", "wait_on=fsync"]).ok();
+    let mut files = [open(&a, "one"), open(&c, "two")];
+    files.iter_mut().for_each(|file| file.write_all(b"1").unwrap());
+    site.cairn("b", &["cluster", "promote"]).ok();
+    site.await_stores("b", &["in_sync"; 3]);
+    files.iter_mut().for_each(|file| file.write_all(b"2").unwrap());
+    let [mut clean, mut dirty] = files;
+    clean.sync_all().unwrap();
+
+    site.depose_for("c");
+    site.await_states("c", &["follower", "follower", "leader"]);
+    clean.write_all(b"3").unwrap();
+    assert_errno(dirty.write_all(b"3"), libc::EIO);
+    assert_errno(dirty.sync_all(), libc::EIO);
+    drop(dirty);
+    site.await_stores("c", &["in_sync"; 3]);
+    c.umount().ok();
+    clean.write_all(b"4").unwrap();
+    drop(clean);
+    assert_eq!(fs::read_to_string(b.path("one")).unwrap(), "1234");
+}
+
+#[test]
+fn option_needs_a_leader_that_has_it() {
+    let Some(world) = World::mountable("forwarding::option") else { return };
+    let Some(mut site) = Site::start(&world, "forwarding::option") else { return };
+    site.settings.clear();
+    site.init();
+    let option = ["-o", "writes=forward"];
+    let at = world.make_dir("at");
+    let refused = |more: &[&str], cause| {
+        site.cairn("b", &[&["mount", at.to_str().unwrap()], &option, more].concat())
+            .fails(2, &[cause]);
+    };
+    let plain = site.mount("a", "master", &[]);
+    refused(&[], "needs --cluster");
+    refused(&["--cluster", &site.url("b"), "--role", "leecher"], "may not write");
+    refused(&["--cluster", &site.url("b"), "--backend", &site.backend], "would ignore locks");
+    plain.umount().ok();
+
+    let a = site.mount("a", "master", &option);
+    let b = site.mount("b", "worker", &[]);
+    wait_until("the leader writes", || write_synced(&a.path("file"), "data").is_ok());
+    await_file(&b, "file", "data");
+    assert_read_only(fs::write(b.path("file"), ""));
+    assert!(site.cairn("b", &["cluster", "promote"]).stderr.contains("writes=forward"));
+
+    site.etcd.kill();
+    wait_until("the mount is read-only", || {
+        fs::write(a.path("other"), "").is_err_and(|error| error.raw_os_error() == Some(libc::EROFS))
+    });
+    assert_eq!(fs::read_to_string(a.path("file")).unwrap(), "data");
+    site.etcd.restart();
+    wait_until("it is writable again", || fs::write(a.path("other"), "").is_ok());
+}
