@@ -189,8 +189,11 @@ pub(super) enum Answer {
     StatFs(StatFs),
     /// Whether the handle's changes now outlast a failover.
     Synced(bool),
-    /// Whether the owner now has any lock on the file.
-    Holds(bool),
+    /// Whether the owner now has any lock on the file. Of two answers, the higher `order` is the later.
+    Locked {
+        holds: bool,
+        order: u64,
+    },
     Conflict(Option<Lock>),
 }
 

@@ -175,7 +175,11 @@ impl Executor {
                 if let Some(granted) = wait {
                     granted.await.map_err(|_| Errno::INTR)?;
                 }
-                return Ok(Answer::Holds(self.locks.lock().holds(self.session, lock)));
+                let locks = self.locks.lock();
+                return Ok(Answer::Locked {
+                    holds: locks.holds(self.session, lock),
+                    order: locks.changes,
+                });
             }
             Call::CancelLock(ticket) => self.locks.lock().cancel(self.session, ticket),
         }

@@ -17,6 +17,8 @@ pub(super) struct Held {
     pub lock: Lock,
     pub handle: HandleId,
     pub link: Arc<Link>,
+    /// Orders the answers to one owner's threads, which can overtake each other.
+    pub order: u64,
 }
 
 impl Held {
@@ -49,6 +51,9 @@ impl HeldLocks {
         let ino = held.lock.ino;
         let all = state.by_inode.entry(ino).or_default();
         if let Some(index) = all.iter().position(|other| other.has_owner_of(&held.lock)) {
+            if all[index].order > held.order {
+                return;
+            }
             // A request to unlock names no process.
             held.lock.pid = all.swap_remove(index).lock.pid;
         }

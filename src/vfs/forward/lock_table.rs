@@ -76,6 +76,7 @@ pub(super) struct LockTable {
     /// The number of ranges of each session.
     counts: HashMap<u64, usize>,
     waiters: Vec<Waiter>,
+    pub changes: u64,
 }
 
 impl LockTable {
@@ -101,6 +102,7 @@ impl LockTable {
     /// Replaces the owner's locks in the range, and merges neighbours of one mode.
     fn apply(&mut self, claim: Claim) {
         let Claim { session, lock } = claim;
+        self.changes += 1;
         let before = self.held.remove(&lock.ino).unwrap_or_default();
         let mut merged = lock;
         let mut after = Vec::new();

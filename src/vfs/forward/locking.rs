@@ -71,8 +71,9 @@ impl LockRequest {
             answer = link.call(Call::SetLock { lock, ticket }) => answer?,
             never = self.cancel_on_signal(&link) => match never {},
         };
-        let holds = Ok(answer).and_then(extract!(Answer::Holds(holds) => holds))?;
-        self.client.held.update(Held { lock, handle, link }, holds);
+        let (holds, order) =
+            Ok(answer).and_then(extract!(Answer::Locked { holds, order } => (holds, order)))?;
+        self.client.held.update(Held { lock, handle, link, order }, holds);
         self.client.pages.invalidate_all();
         self.client.own.get().base.kernel.invalidate_attributes(lock.ino);
         Ok(())
@@ -90,8 +91,11 @@ impl LockRequest {
 }
 
 async fn release(client: &Client, held: Held) -> Result<()> {
-    client.held.update(held.clone(), false);
     let outcome = held.link.call(Call::SetLock { lock: held.lock.release(), ticket: None }).await;
+    let order = if let Ok(Answer::Locked { order, .. }) = outcome { order } else { u64::MAX };
+    client
+        .held
+        .update(Held { order, ..held }, matches!(outcome, Ok(Answer::Locked { holds: true, .. })));
     outcome.map(drop).map_err(|_| io_error("the lock was lost in a failover"))
 }
 

@@ -84,7 +84,10 @@ impl Session {
                 return Poll::Ready(Err(fault));
             }
             fault = Fault::Unknown;
-            work.as_mut().poll(context).map(Ok)
+            // A step that outlasts the term may have synced a follower's tree, which always succeeds.
+            work.as_mut().poll(context).map(|result| {
+                if result.is_ok() && self.has_ended() { Err(fault) } else { Ok(result) }
+            })
         });
         result.await?.map_err(|error| match error.errno().0 {
             libc::EROFS if self.is_writable && self.executor.is_fenced() => Fault::NotRun,
