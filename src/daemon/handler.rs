@@ -58,7 +58,11 @@ impl DaemonState {
     fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         let placement = placement(message);
         let shows_leader = self.node().is_some_and(|node| node.forwards_writes());
-        if shows_leader && exports_files(message) {
+        if shows_leader
+            && exports_files(message)
+            && let Some(node) = self.forwarder(message.name())?
+        {
+            node.request_publication()?;
             self.await_latest()?;
         }
         let forwarder = match placement {

@@ -70,5 +70,5 @@ pub(super) fn adds_contents(message: &Message) -> bool {
 /// Returns whether a request describes one file, which a mount with `writes=forward` shows as the
 /// leader has it.
 pub(super) fn describes_file(message: &Message) -> bool {
-    matches!(message.name(), "cid" | "info")
+    matches!(message.name(), "cid" | "info" | "versions")
 }

@@ -86,6 +86,10 @@ impl Node {
         Ok(self.send_to_leader(&PeerRequest::Call(message.to_wire()))?.1)
     }
 
+    pub(crate) fn request_publication(&self) -> Result<()> {
+        self.send_to_leader(&PeerRequest::Publish).map(drop)
+    }
+
     pub(crate) fn forward_removal(&self, target: UploadTarget) -> Result<()> {
         self.send_to_leader(&PeerRequest::Remove(target)).map(drop)
     }

@@ -88,7 +88,7 @@ impl MountLink {
         if view.members.get(id).is_none_or(|member| member.role == ClusterRole::Leecher) {
             return Err(Error::new(ErrorCode::Denied, "only a master or a worker may write"));
         }
-        let refusal = || busy(format!("node \"{}\" accepts no changes", self.node.id));
+        let refusal = || busy(format!("node \"{}\" is taking or handing over", self.node.id));
         let epoch =
             self.node.leading_epoch().filter(|_| !self.stop.is_triggered()).ok_or_else(refusal)?;
         let lease = view.lease_of(id);

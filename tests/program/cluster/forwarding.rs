@@ -91,6 +91,12 @@ fn open_sees_what_another_node_has_closed() {
             .to_owned()
     };
     assert_eq!(cid(b), cid(a));
+    fs::write(c.path("fresh"), "just closed").unwrap();
+    site.cairn("c", &["export", &c.text("fresh"), "-o", &world.text("fresh.car")]).ok();
+    assert!(
+        String::from_utf8_lossy(&fs::read(world.path("fresh.car")).unwrap())
+            .contains("just closed")
+    );
 }
 
 #[test]

@@ -70,6 +70,8 @@ pub(crate) enum PeerRequest {
     CheckUpload(UploadTarget),
     /// Leader only. Records a change that was requested over HTTP.
     Audit { action: String, detail: String },
+    /// Leader only. Gives every changed file a CID, and tells the followers.
+    Publish,
     /// Leader only. Uploads all changes and hands over.
     HandOver(Successor),
 }

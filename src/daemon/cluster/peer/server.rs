@@ -29,6 +29,8 @@ use crate::metadata::EventKind;
 use crate::node::auth::credentials::bearer_token;
 use crate::protocol::handler::Written;
 use crate::protocol::request::{Message, encode};
+use crate::replication::voting::await_backlog;
+use crate::types::Ino;
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::vfs::forward::{PROTOCOL_VERSION, serve};
 use crate::volume::record_event;
@@ -150,6 +152,12 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
         PeerRequest::Audit { action, detail } => {
             record_event(&*state.volume()?, EventKind::HttpChange, &action, &detail);
             Ok(Value::Null)
+        }
+        PeerRequest::Publish => {
+            let volume = state.volume()?;
+            volume.vfs.commit_all().map_err(failed)?;
+            await_backlog(&volume.replicator).map_err(failed)?;
+            encode(&volume.vfs.sync_directory(Ino::ROOT).map_err(failed)?)
         }
         PeerRequest::HandOver(successor) => encode(&elector.hand_over(&successor)?),
         _ => Err(usage("this request is not for the leader")),
