@@ -9,6 +9,7 @@ use super::finding::{Check, Finding, Outcome};
 use super::{backends, directory, host};
 use crate::backends::BackendSpec;
 use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::peer::members::node_of;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
@@ -113,6 +114,12 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         (&KeyStore::of_volume(dir), is_mounted),
     ));
     checks.push(match &status {
+        Ok(_) if !is_mounted && config.backends.iter().any(|spec| node_of(&spec.url).is_some()) => {
+            Check("files").warning(
+                "not checked, because their copies are in the cluster",
+                "mount the volume with --cluster",
+            )
+        }
         Ok(status) => replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
