@@ -30,7 +30,7 @@ pub(crate) enum ClusterVerb {
     /// Make a node the leader, without losing a write.
     ///
     /// The current leader stops accepting writes and uploads all of its changes first. Its files that
-    /// are open for writing fail with EROFS from then on.
+    /// are open for writing fail with EROFS from then on, unless the mount has writes=forward.
     #[command(
         after_help = "Examples:\n  cairn cluster promote /srv/data\n  cairn cluster promote /srv/data --node b"
     )]
