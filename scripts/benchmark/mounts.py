@@ -102,6 +102,10 @@ class System(ABC):
 
         return self.measure(until_stored)
 
+    def warm_up(self) -> None:
+        """The first write also waits for whatever a new mount has left to do."""
+        self.measure_write(lambda: run("dd", "if=/dev/zero", f"of={self.root}/first", "count=1", "conv=fsync"))
+
 
 class Cairn(System):
     def prepare(self, again: bool) -> list[str | Path]:
@@ -124,8 +128,11 @@ class Cairn(System):
 
 
 class JuiceFS(System):
+    # The URL of its metadata engine, instead of SQLite.
+    metadata = ""
+
     def prepare(self, again: bool) -> list[str | Path]:
-        metadata = f"sqlite3://{self.home}/metadata.db"
+        metadata = self.metadata or f"sqlite3://{self.home}/metadata.db"
         kind = "minio" if self.link else "file"
         bucket = f"{self.link.url}/bench" if self.link else f"{self.store}/"
         if not again:
@@ -160,9 +167,9 @@ class Rclone(System):
         wait_for(is_idle)
 
 
-def commit_rows(path: Path, count: int) -> None:
+def commit_rows(path: Path, count: int, journal: str = "wal") -> None:
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
-        database.executescript("pragma journal_mode=wal; pragma synchronous=full; create table t(a)")
+        database.executescript(f"pragma journal_mode={journal}; pragma synchronous=full; create table t(a)")
         for _ in range(count):
             database.execute("insert into t values(randomblob(200))")
 
@@ -229,7 +236,7 @@ def large_file(system: System, inputs: Path, options: argparse.Namespace) -> Row
 
 def make_inputs(inputs: Path, options: argparse.Namespace) -> None:
     generator = random.Random(1)
-    if "small" in options.rows:
+    if {"small", "clone"}.intersection(options.rows):
         found = sorted(path for path in options.source.rglob("*") if path.is_file() and path.stat().st_size < MIB)
         if len(found) < options.source_files:
             sys.exit(f"{options.source} has fewer than {options.source_files:,} small files; choose another --source")
@@ -242,8 +249,9 @@ def make_inputs(inputs: Path, options: argparse.Namespace) -> None:
                 path = inputs / name / f"d{number // 25}" / f"f{number}"
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content)
-    with (inputs / "large").open("wb") as large:
-        large.writelines(generator.randbytes(MIB) for _ in range(options.mib))
+    if "large" in options.rows:
+        with (inputs / "large").open("wb") as large:
+            large.writelines(generator.randbytes(MIB) for _ in range(options.mib))
 
 
 def on_new_system(options: argparse.Namespace, inputs: Path, site: str, name: str, row: str) -> Rows:
@@ -255,8 +263,7 @@ def on_new_system(options: argparse.Namespace, inputs: Path, site: str, name: st
         system = classes[kind](home, link, str(options.cairn) if kind == "cairn" else kind, variant)
         system.mount(again=False)
         stack.callback(system.unmount)
-        # The first write also waits for whatever a new mount has left to do.
-        system.measure_write(lambda: run("dd", "if=/dev/zero", f"of={system.root}/first", "count=1", "conv=fsync"))
+        system.warm_up()
         yield from {"small": small_files, "commits": commits, "large": large_file}[row](system, inputs, options)
 
 

@@ -13,13 +13,13 @@ TOOLS = HERE / "target/tools/peers"
 GO = {
     # Without the clients of the stores and databases that no suite uses.
     "juicefs": ("github.com/juicedata/juicefs@v1.4.1", ".", ",".join(
-        f"no{name}" for name in "azure b2 badger bos cifs cos dragonfly etcd gateway gs hdfs ibmcos ks3 mysql nfs "
+        f"no{name}" for name in "azure b2 badger bos cifs cos dragonfly gateway gs hdfs ibmcos ks3 mysql nfs "
                                 "obs oss pg qingstor qiniu sftp storj swift tikv tos ufile webdav".split())),
     "ipfs": ("github.com/ipfs/kubo@v0.41.0", "./cmd/ipfs", ""),
 }
 # Program: its package in conda-forge.
 CONDA = {"minio": "minio-server", "rclone": "rclone", "restic": "restic"}
-DEBIAN = {"age-keygen": "age", "gocryptfs": "gocryptfs"}
+DEBIAN = {"age-keygen": "age", "etcd": "etcd-server", "gocryptfs": "gocryptfs"}
 
 
 def program_of(peer):
