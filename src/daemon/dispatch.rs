@@ -73,7 +73,12 @@ impl DaemonState {
             node.update_gauges(&volume);
         }
         if exports_files(message) {
-            volume.require_sealed()?;
+            volume.require_sealed().map_err(|error| {
+                match self.node().and_then(|node| node.leader_name()) {
+                    Some(leader) => error.with_hint(format!("the writer is node \"{leader}\"")),
+                    None => error,
+                }
+            })?;
         }
         let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
         let requests = &self.requests;

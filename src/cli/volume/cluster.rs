@@ -48,8 +48,8 @@ pub(crate) enum ClusterVerb {
     /// Remove a node from the cluster.
     ///
     /// A leader hands over to another node first. The node's mount stays, as a read-only follower of
-    /// the backends. A node that is down is only removed from the list. Its --store is removed
-    /// from the volume.
+    /// the backends other than the nodes' stores. A node that is down is only removed from the list.
+    /// Its --store is removed from the volume.
     #[command(
         after_help = "Examples:\n  cairn cluster leave /srv/data\n  cairn cluster leave /srv/data --node old-server"
     )]
@@ -131,7 +131,7 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
                 status.epoch
             )
         }
-        None => format!("Cluster \"{name}\" has no leader: reads continue, and writes fail."),
+        None => format!("Cluster \"{name}\" has no leader, so no node can write."),
     }];
     lines.extend(
         status.etcd_error.iter().map(|error| format!("This node holds no lease: {error}.")),

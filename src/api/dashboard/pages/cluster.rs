@@ -51,7 +51,7 @@ fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
         @if let Some(leader) = &status.leader {
             p { "Cluster " strong { (status.name) } " is led by " strong { (leader) } ", in epoch " (status.epoch) "." }
         } @else {
-            p.notice.bad { "Cluster " (status.name) " has no leader. Reads continue, and writes fail." }
+            p.notice.bad { "Cluster " (status.name) " has no leader, so no node can write." }
         }
         @for text in [status.stores_sentence(), status.failover_sentence()].iter().flatten() {
             @if status.successors().is_empty() { p.notice.warn { (text) } } @else { p { (text) } }

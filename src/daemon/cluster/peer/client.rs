@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cid::multibase::Base;
-use futures_util::StreamExt;
+use futures_util::{Stream, TryStreamExt};
 use reqwest::header::HeaderValue;
 use reqwest::{Body, Client, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
@@ -17,7 +17,7 @@ use super::messages::{
     BLOCK_PATH, MOUNT_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget,
 };
-use crate::backends::http_client::TransportFailure;
+use crate::backends::http_client::{TransportFailure, causes};
 use crate::backends::peer::members::SERVER_NAME;
 use crate::daemon::cluster::directory::Member;
 use crate::protocol::request::decode;
@@ -163,11 +163,8 @@ impl Peer {
         let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .map_err(|_| self.error("timed out".to_owned(), true))??;
-        let answers = axum::body::Body::new(Body::from(response)).into_data_stream();
-        tokio::spawn(
-            Arc::clone(&connection)
-                .receive(answers.map(|chunk| chunk.map_err(std::io::Error::other))),
-        );
+        let answers = chunks_of(axum::body::Body::new(Body::from(response)));
+        tokio::spawn(Arc::clone(&connection).receive(answers));
         Ok(connection)
     }
 
@@ -176,4 +173,11 @@ impl Peer {
         let request = self.client.post(self.url(UPLOAD_PATH)).header(TARGET_HEADER, target);
         self.reply_to(request.body(data)).await
     }
+}
+
+/// Returns the data of a body. An error names its root cause, which the HTTP layers leave out.
+pub(super) fn chunks_of(body: axum::body::Body) -> impl Stream<Item = std::io::Result<Bytes>> {
+    body.into_data_stream().map_err(|error| {
+        std::io::Error::other(causes(&error).last().map(ToString::to_string).unwrap_or_default())
+    })
 }

@@ -16,6 +16,7 @@ use futures_util::StreamExt;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
+use super::client::chunks_of;
 use super::messages::{
     BLOCK_PATH, MOUNT_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget, Uploaded,
@@ -263,11 +264,7 @@ async fn mount(
         )
     };
     match server.blocking(admit).await {
-        Ok(session) => Body::new(serve(
-            session,
-            body.into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other)),
-        ))
-        .into_response(),
+        Ok(session) => Body::new(serve(session, chunks_of(body))).into_response(),
         Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
     }
 }
