@@ -17,5 +17,5 @@ mod random;
 mod readahead;
 mod recovery;
 mod streaming_upload;
-mod support;
+pub(super) mod support;
 mod syncing;

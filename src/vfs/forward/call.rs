@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::lock_table::Lock;
 use crate::metadata::{InodeFlags, NewNode, RenameMode};
+use crate::runtime::buffers::Buffer;
 use crate::types::{Cid, Ino, Name};
 use crate::vfs::caller::Caller;
 use crate::vfs::error::VfsError;
@@ -25,6 +26,14 @@ const MAX_LIST_BYTES: usize = 64 << 10;
 #[derive(Clone)]
 pub(super) struct Data(pub Bytes);
 
+impl Data {
+    pub fn copy_of(bytes: &[u8]) -> Self {
+        let mut buffer = Buffer::with_capacity(bytes.len());
+        buffer.extend_from_slice(bytes);
+        Self(buffer.freeze())
+    }
+}
+
 impl Serialize for Data {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
@@ -33,7 +42,7 @@ impl Serialize for Data {
 
 impl<'de> Deserialize<'de> for Data {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        <&[u8]>::deserialize(deserializer).map(|bytes| Self(Bytes::copy_from_slice(bytes)))
+        <&[u8]>::deserialize(deserializer).map(Self::copy_of)
     }
 }
 

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use rustix::io::Errno;
 
-use super::call::{Answer, Call, Fault, OpenTarget, Outcome, Query, extract, io_error};
+use super::call::{Answer, Call, Edit, Fault, OpenTarget, Outcome, Query, extract, io_error};
 use super::files::OpenFiles;
 use super::held_locks::HeldLocks;
 use super::link::Link;
 use super::pages::{Pages, Sealed};
 use super::task::resolve;
+use super::xattr_presence::XattrPresence;
 use crate::runtime::Bridge;
 use crate::types::FileKind;
 use crate::vfs::active::{ActiveVfs, SHARED_TTL};
@@ -31,11 +32,18 @@ pub(super) struct Client {
     pub files: OpenFiles,
     pub held: HeldLocks,
     pub pages: Pages,
+    pub xattrs: XattrPresence,
     /// How long a call may find no leader that accepts it.
     pub patience: Duration,
 }
 
 impl Client {
+    /// Makes the next reads ask the leader.
+    pub fn invalidate_all(&self) {
+        self.pages.invalidate_all();
+        self.xattrs.invalidate_all();
+    }
+
     /// Makes attempts until one has certainly run.
     pub async fn retry<T, F>(
         &self,
@@ -100,7 +108,13 @@ impl Client {
             *id = self.files.bind(&file, &link, &self.bridge).await?;
             target = Some(file);
         }
+        let sets_xattr =
+            matches!(call, Call::Edit { edit: Edit::SetXattr { .. } | Edit::SetFlags { .. }, .. });
+        let sent = Instant::now();
         let outcome = link.call(call).await;
+        if sets_xattr {
+            self.xattrs.invalidate_all();
+        }
         changed.into_iter().for_each(|ino| self.pages.invalidate(ino));
         let mut answer = outcome?;
         if let Some(file) = target.filter(|_| changed.is_some()) {
@@ -108,6 +122,7 @@ impl Client {
         }
         if let Answer::Entry(entry) | Answer::Opened { entry, .. } = &mut answer {
             self.pages.invalidate(entry.ino);
+            self.xattrs.record(entry.ino, entry.record.has_xattrs, sent);
             let attributes = entry.times.attributes.min(SHARED_TTL);
             // An open must find the file that another node has just renamed into place.
             let is_directory = entry.record.kind == FileKind::Directory;

@@ -18,7 +18,7 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::{Entry, Lookup, Operations};
 
-const MAX_HANDLES: usize = 65_536;
+pub(super) const MAX_HANDLES: usize = 65_536;
 /// An inode outlives its name for this long after a lookup, for the `open` that follows. The other
 /// kernel may never forget it, because it does not learn of the removal.
 const REFERENCE_TIME: Duration = Duration::from_secs(2);

@@ -9,12 +9,14 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
 use http_body::{Body, Frame};
+use postcard::ser_flavors::Size;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::call::{Call, MAX_DATA_BYTES, Outcome};
+use crate::runtime::buffers::Buffer;
 
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
 const HEADER_BYTES: usize = 4;
@@ -49,10 +51,13 @@ fn check_length(len: usize) -> io::Result<usize> {
 }
 
 pub(super) fn encode(message: &impl Serialize) -> io::Result<Bytes> {
-    let mut frame = postcard::to_io(message, vec![0; HEADER_BYTES]).map_err(malformed)?;
-    let len = check_length(frame.len() - HEADER_BYTES)? as u32;
-    frame[..HEADER_BYTES].copy_from_slice(&len.to_le_bytes());
-    Ok(frame.into())
+    let len = check_length(
+        postcard::serialize_with_flavor(message, Size::default()).map_err(malformed)?,
+    )?;
+    let mut frame = Buffer::with_capacity(HEADER_BYTES + len);
+    frame.extend_from_slice(&(len as u32).to_le_bytes());
+    postcard::to_io(message, &mut *frame).map_err(malformed)?;
+    Ok(frame.freeze())
 }
 
 #[derive(Default)]

@@ -259,6 +259,25 @@ mod tests {
     }
 
     #[test]
+    fn limits_apply_to_each_session() {
+        let mut table = LockTable::default();
+        let whole = range(Exclusive, 0, 9);
+        for ino in 0..MAX_LOCKS as u64 {
+            table.set(1, Lock { ino: Ino(ino), ..whole }, None).unwrap();
+        }
+        for further in [range(Shared, 20, 20), range(Unlocked, 5, 5)] {
+            assert_eq!(table.set(1, further, None).unwrap_err(), Errno::NOLCK);
+        }
+        let waits: Vec<_> = (0..2 * MAX_WAITERS as u64)
+            .map_while(|ticket| table.set(2, whole, Some(ticket)).ok())
+            .collect();
+        assert_eq!(waits.len(), MAX_WAITERS);
+        assert!(table.set(3, whole, Some(0)).unwrap().is_some());
+        table.set(1, whole.release(), None).unwrap();
+        table.set(1, range(Shared, 20, 20), None).unwrap();
+    }
+
+    #[test]
     fn waiters_take_turns_and_deadlocks_are_refused() {
         let mut table = LockTable::default();
         table.set(1, range(Exclusive, 0, 0), None).unwrap();

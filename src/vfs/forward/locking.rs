@@ -74,7 +74,7 @@ impl LockRequest {
         let (holds, order) =
             Ok(answer).and_then(extract!(Answer::Locked { holds, order } => (holds, order)))?;
         self.client.held.update(Held { lock, handle, link, order }, holds);
-        self.client.pages.invalidate_all();
+        self.client.invalidate_all();
         self.client.own.get().base.kernel.invalidate_attributes(lock.ino);
         Ok(())
     }

@@ -21,6 +21,9 @@ mod pages;
 mod serve;
 mod session;
 mod task;
+#[cfg(test)]
+mod tests;
+mod xattr_presence;
 
 pub(crate) use self::connection::Connection;
 pub(crate) use self::frame::PROTOCOL_VERSION;

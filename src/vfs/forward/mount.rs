@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, OpenTarget, Query, extract};
 use super::client::Client;
@@ -18,6 +19,7 @@ use super::lock_table::Lock;
 use super::locking::{Closing, Interruptible, LockRequest};
 use super::pages::Pages;
 use super::task::{off_runtime, steps_of};
+use super::xattr_presence::XattrPresence;
 use crate::metadata::{InodeFlags, NewNode, RenameMode};
 use crate::runtime::Cancel;
 use crate::types::{Ino, Name};
@@ -47,6 +49,7 @@ impl ForwardingVfs {
             files: OpenFiles::default(),
             held: HeldLocks::default(),
             pages: Pages::new(),
+            xattrs: XattrPresence::new(),
             patience,
         };
         Arc::new(Self { client: Arc::new(client), interruptible: Arc::default() })
@@ -62,7 +65,7 @@ impl ForwardingVfs {
         let link = Arc::new(link);
         self.current_link().ended().cancel();
         *client.link.write() = Arc::clone(&link);
-        client.pages.invalidate_all();
+        client.invalidate_all();
         client
             .bridge
             .spawn(off_runtime(client.bridge.clone(), Arc::clone(client).reopen_all(link)));
@@ -271,10 +274,7 @@ impl Operations for ForwardingVfs {
     }
 
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
-        self.call(
-            Call::Write { at, data: Data(Bytes::copy_from_slice(data)), mode },
-            extract!(Answer::Done => ()),
-        )
+        self.call(Call::Write { at, data: Data::copy_of(data), mode }, extract!(Answer::Done => ()))
     }
 
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
@@ -332,7 +332,11 @@ impl Operations for ForwardingVfs {
     }
 
     fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
-        let caller = if name.starts_with(VIRTUAL_PREFIX) { caller.resolved() } else { caller };
+        let is_virtual = name.starts_with(VIRTUAL_PREFIX);
+        if !is_virtual && self.client.xattrs.has_none(ino) {
+            return Response::Ready(Err(Errno::NODATA.into()));
+        }
+        let caller = if is_virtual { caller.resolved() } else { caller };
         self.query(
             Query::GetXattr { ino, name: name.to_vec(), caller },
             extract!(Answer::Data(value) => value.0.into()),
@@ -351,6 +355,9 @@ impl Operations for ForwardingVfs {
     }
 
     fn list_xattrs(&self, ino: Ino) -> Response<Vec<Vec<u8>>> {
+        if self.client.xattrs.has_none(ino) {
+            return Response::Ready(Ok(Vec::new()));
+        }
         self.query(Query::ListXattrs(ino), extract!(Answer::Names(names) => names))
     }
 

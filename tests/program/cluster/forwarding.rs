@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::fs::{FlockOperation, XattrFlags, fcntl_lock, fgetxattr, fsetxattr, getxattr};
 
 use super::site::{Site, assert_read_only, await_file, write_synced};
 use crate::support::{Mount, Random, World, wait_until};
@@ -65,6 +65,12 @@ fn open_sees_what_another_node_has_closed() {
     fs::remove_file(c.path("unlinked")).unwrap();
     (&unlinked).write_all(b"kept").unwrap();
     assert_eq!(unlinked.read_at(&mut [0; 9], 0).unwrap(), 4);
+
+    let tagged = open(b, "tagged");
+    let tag = || getxattr(c.path("tagged"), "user.tag", &mut [0; 9]);
+    assert_eq!(tag(), Err(rustix::io::Errno::NODATA));
+    fsetxattr(&tagged, "user.tag", b"new", XattrFlags::empty()).unwrap();
+    assert_eq!([fgetxattr(&tagged, "user.tag", &mut [0; 9]), tag()], [Ok(3); 2]);
 
     for name in ["old", "new"] {
         fs::create_dir(b.path("dir")).unwrap();

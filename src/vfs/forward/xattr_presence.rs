@@ -1,0 +1,52 @@
+//! The inodes that have no extended attributes, according to the leader's recent answers.
+//!
+//! The kernel requests `security.capability` before a change, and the ACL after each lookup. Few
+//! files have either, so this saves most of those round trips.
+
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
+
+use crate::types::Ino;
+use crate::vfs::active::SHARED_TTL;
+
+const CACHED_INODES: usize = 4096;
+
+struct Observation {
+    has_xattrs: bool,
+    /// When its call was sent. Answers can overtake each other.
+    sent: Instant,
+}
+
+struct State {
+    inodes: Cache<Ino, Observation>,
+    invalidated: Instant,
+}
+
+pub(super) struct XattrPresence(Mutex<State>);
+
+impl XattrPresence {
+    pub fn new() -> Self {
+        Self(Mutex::new(State { inodes: Cache::new(CACHED_INODES), invalidated: Instant::now() }))
+    }
+
+    pub fn record(&self, ino: Ino, has_xattrs: bool, sent: Instant) {
+        let inodes = &mut self.0.lock().inodes;
+        if inodes.get(&ino).is_none_or(|known| known.sent <= sent) {
+            inodes.insert(ino, Observation { has_xattrs, sent });
+        }
+    }
+
+    /// Also invalidates the answers that are still in flight.
+    pub fn invalidate_all(&self) {
+        self.0.lock().invalidated = Instant::now();
+    }
+
+    pub fn has_none(&self, ino: Ino) -> bool {
+        let state = self.0.lock();
+        state.inodes.get(&ino).is_some_and(|known| {
+            !known.has_xattrs && known.sent > state.invalidated && known.sent.elapsed() < SHARED_TTL
+        })
+    }
+}
