@@ -8,6 +8,8 @@ use crate::runtime::Worker;
 
 /// Minimum time between the starts of two updates, which bounds the requests to a backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// The same for a node whose mount shows the leader's tree instead of its own.
+const FORWARDING_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of a cluster's node while no leader tells it of changes.
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -32,7 +34,11 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Duration) -> std::io::Re
                 (Some(node), Some(follower), Ok(true))
                     if node.await_change(&mut seen, &follower) =>
                 {
-                    MIN_INTERVAL
+                    if node.forwards_writes() {
+                        FORWARDING_INTERVAL
+                    } else {
+                        MIN_INTERVAL
+                    }
                 }
                 (Some(_), ..) => LEADERLESS_INTERVAL,
                 (None, ..) => interval.max(MIN_INTERVAL),
