@@ -84,7 +84,11 @@ pub(super) fn attributes(entry: &Entry) -> FileAttr {
         uid: row.uid,
         gid: row.gid,
         rdev: row.rdev,
-        blksize: 4096,
+        blksize: if entry.prefers_large_io && row.kind == FileKind::File {
+            128 << 10
+        } else {
+            4096
+        },
         flags: 0,
     }
 }

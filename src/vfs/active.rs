@@ -111,7 +111,12 @@ impl ActiveVfs {
             self.get().base.kernel.invalidate_attributes(ino);
         }
         let times = self.cache_times(may_keep && !self.hides_change(ino, &record));
-        Entry { ino, record, times }
+        Entry {
+            ino,
+            record,
+            times,
+            prefers_large_io: self.is_shared() && self.get().base.following.is_following(),
+        }
     }
 
     fn is_direct(&self, id: HandleId) -> bool {
@@ -170,7 +175,12 @@ impl ActiveVfs {
         let times = self.cache_times(true);
         self.retrying(move |vfs| {
             let record = change(vfs)?;
-            Ok(Entry { ino, record, times: times.only_if(vfs.may_keep(ino, seen)) })
+            Ok(Entry {
+                ino,
+                record,
+                times: times.only_if(vfs.may_keep(ino, seen)),
+                prefers_large_io: false,
+            })
         })
     }
 
@@ -265,10 +275,10 @@ impl Operations for ActiveVfs {
 
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
         match self.attributes(ino) {
-            Response::Ready(Ok(Entry { record, .. })) if self.hides_change(ino, &record) => {
+            Response::Ready(Ok(entry)) if self.hides_change(ino, &entry.record) => {
                 // A different mtime makes the kernel drop the pages, and `stat` asks again.
-                let record = InodeRecord { mtime: record.ctime, ..record };
-                Response::Ready(Ok(Entry { ino, record, times: CacheTimes::default() }))
+                let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
+                Response::Ready(Ok(Entry { record, times: CacheTimes::default(), ..entry }))
             }
             response => response,
         }

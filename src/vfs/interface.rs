@@ -62,6 +62,9 @@ pub(crate) struct Entry {
     pub ino: Ino,
     pub record: InodeRecord,
     pub times: CacheTimes,
+    /// Its reads and writes may bypass the page cache, so small ones are slow.
+    #[serde(skip)]
+    pub prefers_large_io: bool,
 }
 
 #[expect(clippy::large_enum_variant, reason = "a lookup must not allocate for its result")]

@@ -12,6 +12,7 @@ use super::files::OpenFiles;
 use super::held_locks::HeldLocks;
 use super::link::Link;
 use super::pages::{Pages, Sealed};
+use super::read_windows::{ReadWindows, Window};
 use super::task::resolve;
 use super::xattr_presence::XattrPresence;
 use crate::runtime::Bridge;
@@ -32,6 +33,7 @@ pub(super) struct Client {
     pub files: OpenFiles,
     pub held: HeldLocks,
     pub pages: Pages,
+    pub windows: ReadWindows,
     pub xattrs: XattrPresence,
     /// How long a call may find no leader that accepts it.
     pub patience: Duration,
@@ -123,6 +125,7 @@ impl Client {
         if let Answer::Entry(entry) | Answer::Opened { entry, .. } = &mut answer {
             self.pages.invalidate(entry.ino);
             self.xattrs.record(entry.ino, entry.record.has_xattrs, sent);
+            entry.prefers_large_io = true;
             let attributes = entry.times.attributes.min(SHARED_TTL);
             // An open must find the file that another node has just renamed into place.
             let is_directory = entry.record.kind == FileKind::Directory;
@@ -195,12 +198,32 @@ impl Client {
     pub async fn read(&self, at: Position, len: usize) -> Result<Bytes> {
         let file = self.files.get(at.handle)?;
         let generation = self.pages.generation(at.ino);
-        let ask = |accepts_cid| self.call(Call::Query(Query::Read { at, len, accepts_cid }), 0);
-        let data = extract!(Answer::Data(data) => data.0);
+        if let Some(data) = self.windows.get(at, len, generation) {
+            return Ok(data);
+        }
+        let may_cache = !file.options.write && matches!(**self.link.read(), Link::Remote(_));
+        let asked = Instant::now();
+        let ask = |accepts_cid| {
+            self.call(
+                Call::Query(Query::Read {
+                    at,
+                    len: self.windows.request_len(at, len),
+                    accepts_cid,
+                }),
+                0,
+            )
+        };
+        let data = |answer| {
+            let data = Ok(answer).and_then(extract!(Answer::Data(data) => data.0))?;
+            let wanted = data.slice(..len.min(data.len()));
+            if may_cache {
+                self.windows
+                    .insert(at.handle, Window { offset: at.offset, data, generation, asked });
+            }
+            Ok(wanted)
+        };
         let mut content = file.sealed.current(generation);
-        if content.is_none() && !file.options.write && matches!(**self.link.read(), Link::Remote(_))
-        {
-            let asked = Instant::now();
+        if content.is_none() && may_cache {
             let answer = ask(true).await?;
             let Answer::Sealed { cid, size } = answer else { return data(answer) };
             let is_reachable = self

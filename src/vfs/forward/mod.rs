@@ -18,6 +18,7 @@ mod lock_table;
 mod locking;
 mod mount;
 mod pages;
+mod read_windows;
 mod serve;
 mod session;
 mod task;

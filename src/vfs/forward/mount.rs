@@ -18,6 +18,7 @@ use super::link::Link;
 use super::lock_table::Lock;
 use super::locking::{Closing, Interruptible, LockRequest};
 use super::pages::Pages;
+use super::read_windows::ReadWindows;
 use super::task::{off_runtime, steps_of};
 use super::xattr_presence::XattrPresence;
 use crate::metadata::{InodeFlags, NewNode, RenameMode};
@@ -49,6 +50,7 @@ impl ForwardingVfs {
             files: OpenFiles::default(),
             held: HeldLocks::default(),
             pages: Pages::new(),
+            windows: ReadWindows::new(),
             xattrs: XattrPresence::new(),
             patience,
         };
@@ -317,6 +319,7 @@ impl Operations for ForwardingVfs {
         self.run(false, |client, _| async move {
             let file = client.files.get(id)?;
             client.files.remove(&file);
+            client.windows.remove(id);
             let mut locks = client.held.on(file.ino);
             locks.retain(|held| held.handle == id);
             Closing { client, locks }.release().await

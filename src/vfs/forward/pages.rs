@@ -1,5 +1,6 @@
 //! The data that a node may read without asking the leader: the kernel's pages, and sealed content.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
-use crate::content::Link;
+use crate::content::{LeafSpan, Link};
 use crate::runtime::buffers;
 use crate::types::{Cid, Ino, Timestamp};
 use crate::vfs::active::{CACHED_FILES, SHARED_TTL};
@@ -21,6 +22,8 @@ use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::read::readahead::Readahead;
 
 const STRIPES: usize = 1024;
+/// A failed listing of leaves is repeated after this many times its duration.
+const LISTING_BACKOFF: u32 = 100;
 
 pub(super) struct Pages {
     pub allows_direct_io: AtomicBool,
@@ -85,10 +88,19 @@ pub(super) struct Sealed {
     pub is_reachable: bool,
 }
 
+/// Without it, each read would decode the DAG's nodes again.
+struct LeafList {
+    root: Cid,
+    /// `None` if there are too many, or some nodes have not been fetched.
+    spans: Option<Arc<Vec<LeafSpan>>>,
+    retry_at: Instant,
+}
+
 #[derive(Default)]
 pub(super) struct SealedReader {
     pub content: Mutex<Option<Sealed>>,
     readahead: Readahead,
+    leaves: Mutex<Option<LeafList>>,
 }
 
 impl SealedReader {
@@ -98,19 +110,39 @@ impl SealedReader {
             .filter(|known| known.generation == generation && known.asked.elapsed() < SHARED_TTL)
     }
 
+    fn leaves(&self, vfs: &Vfs, content: &Sealed) -> Result<Option<Arc<Vec<LeafSpan>>>> {
+        let mut known = self.leaves.lock();
+        let start = Instant::now();
+        if let Some(list) = &*known
+            && list.root == content.cid
+            && (list.spans.is_some() || start < list.retry_at)
+        {
+            return Ok(list.spans.clone());
+        }
+        let spans = vfs.base.reader.list_leaves(content.cid, content.size, 0)?;
+        *known = Some(LeafList {
+            root: content.cid,
+            spans: spans.clone(),
+            retry_at: start + start.elapsed() * LISTING_BACKOFF,
+        });
+        Ok(spans)
+    }
+
     /// Reads from this node's cache, which fetches from the stores.
     pub fn read(&self, vfs: &Vfs, content: &Sealed, offset: u64, len: usize) -> Result<Bytes> {
         let Sealed { cid, size, .. } = *content;
         let len = size.saturating_sub(offset).min(len as u64);
         let reader = &vfs.base.reader;
+        let leaves = self.leaves(vfs, content)?;
+        let leaves = leaves.as_deref().map(Vec::as_slice);
         vfs.shared.store.note_read(&cid);
         let result = buffers::filled(len as usize, |buffer| {
-            reader.read_content(&Link { cid, size, tsize: 0 }, None, offset, buffer)
+            reader.read_content(&Link { cid, size, tsize: 0 }, leaves, offset, buffer)
         });
         let missed = result.is_err() && DemandFetch::has_missing_blocks();
         reader.read_ahead(
             &self.readahead,
-            &PrefetchSource { root: cid, size, leaves: None },
+            &PrefetchSource { root: cid, size, leaves },
             &(offset..offset + len),
             missed,
         );

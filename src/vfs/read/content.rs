@@ -223,18 +223,24 @@ impl ContentReader {
     /// `None` while DAG nodes are missing locally, so that a partial read of a large file waits
     /// only for the nodes on its path.
     pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>> {
-        let Some(root) = record.content.filter(|root| root.codec() != cid::RAW) else {
-            return Ok(None);
-        };
-        if record.size.saturating_sub(record.holes) / u64::from(self.options.profile.chunk_size)
-            > MAX_LISTED_LEAVES
-        {
+        record.content.map_or(Ok(None), |root| self.list_leaves(root, record.size, record.holes))
+    }
+
+    /// [`Self::leaves_of`] for a content of `size` bytes, of which `hole_bytes` are known to be holes.
+    pub fn list_leaves(
+        &self,
+        root: Cid,
+        size: u64,
+        hole_bytes: u64,
+    ) -> Result<Option<Arc<Vec<LeafSpan>>>> {
+        let leaves = size.saturating_sub(hole_bytes) / u64::from(self.options.profile.chunk_size);
+        if root.codec() == cid::RAW || leaves > MAX_LISTED_LEAVES {
             return Ok(None);
         }
-        let link = Link { cid: root, size: record.size, tsize: 0 };
+        let link = Link { cid: root, size, tsize: 0 };
         let mut list = Vec::new();
         let zeros = Some(&*self.zeros);
-        let all = 0..record.size;
+        let all = 0..size;
         let mut absent = false;
         let load = &mut |id: &Cid| {
             let here = self.replicator.here(id);

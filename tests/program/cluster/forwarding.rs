@@ -1,8 +1,8 @@
 //! `-o writes=forward`: what programs on different nodes see of each other.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rustix::fs::{FlockOperation, XattrFlags, fcntl_lock, fgetxattr, fsetxattr, getxattr};
 
@@ -65,6 +65,21 @@ fn open_sees_what_another_node_has_closed() {
     fs::remove_file(c.path("unlinked")).unwrap();
     (&unlinked).write_all(b"kept").unwrap();
     assert_eq!(unlinked.read_at(&mut [0; 9], 0).unwrap(), 4);
+
+    fs::write(a.path("pieces"), "abcdef").unwrap();
+    let pieces = File::open(b.path("pieces")).unwrap();
+    let next = || {
+        let mut byte = [0];
+        (&pieces).read_exact(&mut byte).unwrap();
+        byte[0]
+    };
+    assert_eq!([next(), next(), next()], *b"abc");
+    open(b, "pieces").write_all_at(b"D", 3).unwrap();
+    assert_eq!([next(), next()], *b"De");
+    open(c, "pieces").write_all_at(b"F", 5).unwrap();
+    pieces.lock_shared().unwrap();
+    assert_eq!(next(), b'F');
+    assert_eq!(pieces.metadata().unwrap().blksize(), 128 << 10);
 
     let tagged = open(b, "tagged");
     let tag = || getxattr(c.path("tagged"), "user.tag", &mut [0; 9]);

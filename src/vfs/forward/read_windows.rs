@@ -1,0 +1,103 @@
+//! Reads ahead at the leader for programs that read a file in small pieces. The kernel does not, on
+//! a descriptor that bypasses its cache.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use quick_cache::sync::Cache;
+
+use crate::vfs::active::SHARED_TTL;
+use crate::vfs::handle::HandleId;
+use crate::vfs::interface::Position;
+
+/// A window ends at a multiple of this, so it reaches into no further leaf.
+const WINDOW_BYTES: usize = 128 << 10;
+const MAX_WINDOWS: usize = 64;
+
+/// The leader's last answer to a handle's reads.
+#[derive(Clone)]
+pub(super) struct Window {
+    pub offset: u64,
+    pub data: Bytes,
+    /// The file's generation and the time, from before the call.
+    pub generation: u64,
+    pub asked: Instant,
+}
+
+pub(super) struct ReadWindows(Cache<HandleId, Window>);
+
+impl ReadWindows {
+    pub fn new() -> Self {
+        Self(Cache::new(MAX_WINDOWS))
+    }
+
+    /// Returns only a whole range, because the file may have grown.
+    pub fn get(&self, at: Position, len: usize, generation: u64) -> Option<Bytes> {
+        let window = self.0.get(&at.handle)?;
+        let start = at.offset.checked_sub(window.offset)? as usize;
+        let is_current = window.generation == generation && window.asked.elapsed() < SHARED_TTL;
+        (is_current && start + len <= window.data.len())
+            .then(|| window.data.slice(start..start + len))
+    }
+
+    /// Returns how much to request for a read. It is more if the read continues the last answer.
+    pub fn request_len(&self, at: Position, len: usize) -> usize {
+        let continues = |last: Window| {
+            (at.offset..at.offset + len as u64).contains(&(last.offset + last.data.len() as u64))
+        };
+        if len >= WINDOW_BYTES || !self.0.get(&at.handle).is_some_and(continues) {
+            return len;
+        }
+        (at.offset as usize + len).next_multiple_of(WINDOW_BYTES) - at.offset as usize
+    }
+
+    pub fn insert(&self, handle: HandleId, window: Window) {
+        if window.data.len() < 2 * WINDOW_BYTES {
+            self.0.insert(handle, window);
+        } else {
+            self.remove(handle);
+        }
+    }
+
+    pub fn remove(&self, handle: HandleId) {
+        self.0.remove(&handle);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::types::Ino;
+
+    #[test]
+    fn sequential_reads_share_calls_until_the_file_changes() {
+        let mut file = vec![0; 4 * WINDOW_BYTES - 7];
+        fastrand::Rng::with_seed(1).fill(&mut file);
+        let file = Bytes::from(file);
+        let part = |start: usize, len: usize| file.slice(start..file.len().min(start + len));
+        let at =
+            |offset: usize| Position { ino: Ino(2), handle: HandleId(1), offset: offset as u64 };
+        let asked = Instant::now() + Duration::from_hours(1);
+        for len in [512, 4096, 10_240] {
+            let windows = ReadWindows::new();
+            let mut calls = 0;
+            for start in (0..file.len()).step_by(len) {
+                if let Some(data) = windows.get(at(start), len, 1) {
+                    assert_eq!(data, part(start, len));
+                    assert_eq!(windows.get(at(start), len, 2), None);
+                } else {
+                    calls += 1;
+                    let data = part(start, windows.request_len(at(start), len));
+                    windows.insert(
+                        HandleId(1),
+                        Window { offset: start as u64, data, generation: 1, asked },
+                    );
+                }
+            }
+            assert_eq!(calls, 6, "the first read, four windows, and the end");
+            assert_eq!(windows.request_len(at(9), len), len);
+        }
+    }
+}
