@@ -254,6 +254,7 @@ impl ClusterService {
                 _ => node.pause(POLL_INTERVAL)?,
             }
         };
+        mount.inspect(|mount| mount.fs.end_startup());
         let (role, cluster) = (role.as_str(), &node.options.url.name);
         let is_unserved =
             node.options.store.is_none() && stores::backend_of(&node.view(), &node.id).is_some();

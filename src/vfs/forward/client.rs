@@ -1,6 +1,7 @@
 //! Sends a mount's calls over the current link, and waits for the next one during a failover.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -37,9 +38,16 @@ pub(super) struct Client {
     pub xattrs: XattrPresence,
     /// How long a call may find no leader that accepts it.
     pub patience: Duration,
+    /// The mount exists, but has not yet looked for a leader for long enough to give up.
+    pub is_starting: AtomicBool,
 }
 
 impl Client {
+    /// Returns whether opens and changes should wait for a link other than this one.
+    fn awaits_first_leader(&self, link: &Link) -> bool {
+        !link.is_writable() && self.is_starting.load(Ordering::Acquire)
+    }
+
     /// Makes the next reads ask the leader.
     pub fn invalidate_all(&self) {
         self.pages.invalidate_all();
@@ -82,7 +90,9 @@ impl Client {
     }
 
     async fn attempt(&self, link: Arc<Link>, mut call: Call, thread: u32) -> Outcome {
-        if link.ended().is_cancelled() {
+        // Commands query the mount to find its volume.
+        let is_early = self.awaits_first_leader(&link) && !matches!(call, Call::Query(_));
+        if is_early || link.ended().is_cancelled() {
             return Err(Fault::NotRun);
         }
         let changed = call.changed();

@@ -53,8 +53,14 @@ impl ForwardingVfs {
             windows: ReadWindows::new(),
             xattrs: XattrPresence::new(),
             patience,
+            is_starting: true.into(),
         };
         Arc::new(Self { client: Arc::new(client), interruptible: Arc::default() })
+    }
+
+    /// Until this call, programs wait for the first leader instead of finding the mount read-only.
+    pub fn end_startup(&self) {
+        self.client.is_starting.store(false, Ordering::Release);
     }
 
     pub fn current_link(&self) -> Arc<Link> {

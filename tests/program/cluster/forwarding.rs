@@ -182,6 +182,25 @@ fn dirty_files_outlast_a_handover_but_not_a_failover() {
 }
 
 #[test]
+fn mount_is_writable_as_soon_as_it_appears() {
+    let Some(world) = World::mountable("forwarding::start") else { return };
+    let Some(site) = Site::start(&world, "forwarding::start") else { return };
+    site.init();
+    let _mounts = ["a", "b"].map(|node| {
+        let at = world.path(&format!("{node}.mnt"));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_until("it is mounted", || {
+                    fs::read_to_string("/proc/self/mounts").unwrap().contains(at.to_str().unwrap())
+                });
+                fs::write(at.join(node), "early").unwrap();
+            });
+            site.mount(node, "worker", &["-o", "writes=forward"])
+        })
+    });
+}
+
+#[test]
 fn option_needs_a_leader_that_has_it() {
     let Some(world) = World::mountable("forwarding::option") else { return };
     let Some(mut site) = Site::start(&world, "forwarding::option") else { return };
