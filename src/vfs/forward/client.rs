@@ -17,11 +17,11 @@ use super::read_windows::{ReadWindows, Window};
 use super::task::resolve;
 use super::xattr_presence::XattrPresence;
 use crate::runtime::Bridge;
-use crate::types::FileKind;
+use crate::types::{FileKind, Ino};
 use crate::vfs::active::{ActiveVfs, SHARED_TTL};
 use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{CacheTimes, Entry, Opened, Position};
+use crate::vfs::interface::{CacheTimes, Entry, Opened, Operations, Position};
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The kernel rejects a reply with a larger errno.
@@ -89,11 +89,26 @@ impl Client {
         }
     }
 
+    /// Answers for the mountpoint from this node's own tree. A takeover examines the mountpoint when
+    /// it opens a directory backend, and would otherwise wait for itself.
+    async fn without_leader(&self, call: &Call) -> Outcome {
+        match call {
+            Call::Query(Query::Attributes(Ino::ROOT)) => {
+                let entry = resolve(self.own.attributes(Ino::ROOT)).await?;
+                Ok(Answer::Entry(Box::new(Entry { times: CacheTimes::default(), ..entry })))
+            }
+            Call::Query(Query::StatFs(Ino::ROOT)) => {
+                Ok(Answer::StatFs(resolve(self.own.stat_fs(Ino::ROOT)).await?))
+            }
+            _ => Err(Fault::NotRun),
+        }
+    }
+
     async fn attempt(&self, link: Arc<Link>, mut call: Call, thread: u32) -> Outcome {
         // Commands query the mount to find its volume.
         let is_early = self.awaits_first_leader(&link) && !matches!(call, Call::Query(_));
         if is_early || link.ended().is_cancelled() {
-            return Err(Fault::NotRun);
+            return self.without_leader(&call).await;
         }
         let changed = call.changed();
         if changed.is_some() && self.held.is_misled(thread, &link) {

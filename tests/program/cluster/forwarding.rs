@@ -201,6 +201,21 @@ fn mount_is_writable_as_soon_as_it_appears() {
 }
 
 #[test]
+fn takeover_of_a_directory_does_not_wait_for_the_own_mount() {
+    let Some(world) = World::mountable("forwarding::directory") else { return };
+    let Some(mut site) = Site::start(&world, "forwarding::directory") else { return };
+    site.backend = format!("file://{}?domain=shared", world.text("shared"));
+    site.init();
+    let [a, b] = ["a", "b"].map(|node| site.mount(node, "worker", &["-o", "writes=forward"]));
+    // This also makes the kernel drop the attributes of the mountpoint.
+    fs::write(b.path("before"), "before").unwrap();
+    a.kill();
+    site.revoke("a");
+    fs::write(b.path("after"), "after").unwrap();
+    assert_eq!(fs::read_to_string(b.path("before")).unwrap(), "before");
+}
+
+#[test]
 fn option_needs_a_leader_that_has_it() {
     let Some(world) = World::mountable("forwarding::option") else { return };
     let Some(mut site) = Site::start(&world, "forwarding::option") else { return };
