@@ -11,7 +11,8 @@ use crate::vfs::handle::HandleId;
 use crate::vfs::interface::Position;
 
 /// A window ends at a multiple of this, so it reaches into no further leaf.
-const WINDOW_BYTES: usize = 128 << 10;
+/// At 1 Mbit/s, it must arrive well before it expires.
+const WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOWS: usize = 64;
 
 /// The leader's last answer to a handle's reads.
