@@ -10,9 +10,10 @@ use crate::vfs::active::SHARED_TTL;
 use crate::vfs::handle::HandleId;
 use crate::vfs::interface::Position;
 
-/// A window ends at a multiple of this, so it reaches into no further leaf.
-/// At 1 Mbit/s, it must arrive well before it expires.
-const WINDOW_BYTES: usize = 32 << 10;
+/// A window ends no later than at a multiple of this, so it reaches into no further leaf.
+const WINDOW_BYTES: usize = 128 << 10;
+/// A short burst can be much faster than the line.
+const MAX_GROWTH: u128 = 4;
 const MAX_WINDOWS: usize = 64;
 
 /// The leader's last answer to a handle's reads.
@@ -23,6 +24,16 @@ pub(super) struct Window {
     /// The file's generation and the time, from before the call.
     pub generation: u64,
     pub asked: Instant,
+}
+
+impl Window {
+    /// Returns how much the line and the program, at their pace with this window, would get through
+    /// in half a lifetime. A window that expires half read is transferred again.
+    fn next_len(&self) -> usize {
+        let len = self.data.len() as u128;
+        let paced = len * (SHARED_TTL / 2).as_micros() / self.asked.elapsed().as_micros().max(1);
+        paced.min(len * MAX_GROWTH) as usize
+    }
 }
 
 pub(super) struct ReadWindows(Cache<HandleId, Window>);
@@ -43,13 +54,16 @@ impl ReadWindows {
 
     /// Returns how much to request for a read. It is more if the read continues the last answer.
     pub fn request_len(&self, at: Position, len: usize) -> usize {
-        let continues = |last: Window| {
+        let continues = |last: &Window| {
             (at.offset..at.offset + len as u64).contains(&(last.offset + last.data.len() as u64))
         };
-        if len >= WINDOW_BYTES || !self.0.get(&at.handle).is_some_and(continues) {
+        let Some(last) = self.0.get(&at.handle).filter(continues).filter(|_| len < WINDOW_BYTES)
+        else {
             return len;
-        }
-        (at.offset as usize + len).next_multiple_of(WINDOW_BYTES) - at.offset as usize
+        };
+        let limit = (at.offset as usize + len).next_multiple_of(WINDOW_BYTES) - at.offset as usize;
+        // A read that a window covers only in part is requested again.
+        (last.next_len() / len * len).clamp(len, limit)
     }
 
     pub fn insert(&self, handle: HandleId, window: Window) {
@@ -72,16 +86,38 @@ mod tests {
     use super::*;
     use crate::types::Ino;
 
+    fn at(offset: usize) -> Position {
+        Position { ino: Ino(2), handle: HandleId(1), offset: offset as u64 }
+    }
+
+    #[test]
+    fn windows_arrive_before_they_expire_on_a_slow_line() {
+        for bytes_per_second in [8_000, 30_000, 125_000] {
+            let windows = ReadWindows::new();
+            let mut offset = 0;
+            while offset < 4 * WINDOW_BYTES {
+                let len = windows.request_len(at(offset), 4096);
+                let transfer = Duration::from_secs(len as u64) / bytes_per_second;
+                assert!(transfer < SHARED_TTL, "{len} bytes at {bytes_per_second} bytes/s");
+                let asked = Instant::now().checked_sub(transfer).unwrap();
+                let data = vec![0; len].into();
+                windows.insert(
+                    HandleId(1),
+                    Window { offset: offset as u64, data, generation: 1, asked },
+                );
+                offset += len;
+            }
+        }
+    }
+
     #[test]
     fn sequential_reads_share_calls_until_the_file_changes() {
         let mut file = vec![0; 4 * WINDOW_BYTES - 7];
         fastrand::Rng::with_seed(1).fill(&mut file);
         let file = Bytes::from(file);
         let part = |start: usize, len: usize| file.slice(start..file.len().min(start + len));
-        let at =
-            |offset: usize| Position { ino: Ino(2), handle: HandleId(1), offset: offset as u64 };
         let asked = Instant::now() + Duration::from_hours(1);
-        for len in [512, 4096, 10_240] {
+        for (len, growing) in [(512, 4), (4096, 3), (10_240, 2)] {
             let windows = ReadWindows::new();
             let mut calls = 0;
             for start in (0..file.len()).step_by(len) {
@@ -97,7 +133,7 @@ mod tests {
                     );
                 }
             }
-            assert_eq!(calls, 6, "the first read, four windows, and the end");
+            assert_eq!(calls, growing + 5, "four windows up to a boundary, and the end");
             assert_eq!(windows.request_len(at(9), len), len);
         }
     }
