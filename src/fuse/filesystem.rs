@@ -402,13 +402,16 @@ impl Filesystem for CairnFs {
         offset: u64,
         data: &[u8],
         flags: WriteFlags,
-        _: OpenFlags,
+        open_flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let appends = open_flags.0 & libc::O_APPEND != 0;
         let mode = WriteMode {
             is_mapped: flags.contains(WriteFlags::FUSE_WRITE_CACHE),
             revokes_privileges: flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            // The kernel knows where a file ends, unless other machines write to it.
+            appends: (!appends || self.fs.is_shared()).then_some(appends),
         };
         let len = data.len() as u32;
         let send = move |reply: ReplyWrite, ()| reply.written(len);

@@ -417,8 +417,11 @@ impl Operations for ActiveVfs {
                 if mode.revokes_privileges {
                     vfs.revoke_privileges(at.ino)?;
                 }
-                let write = if mode.is_mapped { Vfs::write_mapped } else { Vfs::write };
-                write(vfs, at.handle, at.offset, data).map(drop)
+                if mode.is_mapped {
+                    vfs.write_mapped(at.handle, at.offset, data).map(drop)
+                } else {
+                    vfs.writer.write_in_mode(at.handle, at.offset, data, mode.appends).map(drop)
+                }
             })
         };
         let wait = match attempt(&vfs, data) {

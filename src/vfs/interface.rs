@@ -99,6 +99,8 @@ pub(crate) struct WriteMode {
     pub is_mapped: bool,
     /// The write clears setuid and setgid.
     pub revokes_privileges: bool,
+    /// Overrides the append mode of the open, which `fcntl` can change.
+    pub appends: Option<bool>,
 }
 
 pub(crate) fn parse_name(name: &[u8]) -> Result<Name> {

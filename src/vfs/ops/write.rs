@@ -68,12 +68,30 @@ impl FileWriter {
     /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
     /// file size.
     pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64> {
+        self.write_in_mode(id, offset, data, None)
+    }
+
+    /// Like [`Self::write`], but `appends` overrides the handle's mode.
+    pub fn write_in_mode(
+        &self,
+        id: HandleId,
+        offset: u64,
+        data: &[u8],
+        appends: Option<bool>,
+    ) -> Result<u64> {
         let handle = self.handles.get(id)?;
         handle.deliver()?;
         self.access.refuse_fenced()?;
         let mut state = self.locks.write_node(&handle.node)?;
-        self.inodes.flags_of_locked(&handle.node, &mut state)?.permit_addition()?;
-        let at = if handle.options.append { state.record().size } else { offset };
+        let flags = self.inodes.flags_of_locked(&handle.node, &mut state)?;
+        flags.permit_addition()?;
+        // The kernel does not know that a file is append-only, so it lets `fcntl` end append mode.
+        let must_append = handle.options.append && flags.append_only;
+        let at = if must_append || appends.unwrap_or(handle.options.append) {
+            state.record().size
+        } else {
+            offset
+        };
         self.write_to(&handle, &mut state, at, data)
     }
 

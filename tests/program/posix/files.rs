@@ -100,6 +100,31 @@ fn appends_of_two_handles_are_all_kept() {
 }
 
 #[test]
+fn fcntl_ends_append_mode_unless_the_file_is_append_only() {
+    let Some(world) = World::mountable("files::append_mode") else { return };
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    let mount = volume.mount();
+    let overwrite = |data: &[u8]| {
+        let file = OpenOptions::new().append(true).open(mount.path("log")).unwrap();
+        rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::empty()).unwrap();
+        file.write_all_at(data, 0).unwrap();
+    };
+    fs::write(mount.path("log"), "abc").unwrap();
+    overwrite(b"X");
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root {
+        world.run_ok("chattr", &["+a", &mount.text("log")]);
+        overwrite(b"Y");
+    }
+    mount.umount().ok();
+    let mount = volume.mount();
+    assert_eq!(
+        fs::read_to_string(mount.path("log")).unwrap(),
+        if is_root { "XbcY" } else { "Xbc" }
+    );
+}
+
+#[test]
 fn exclusive_create_fails_on_existing_name() {
     let Some(world) = World::mountable("files::exclusive_creation") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
