@@ -72,7 +72,13 @@ impl Operation for SetQuota {
 impl Operation for ShowQuotas {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
-        let found = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
+        let meter = &volume.namespace.quota_meter;
+        let found = if volume.follower.is_some() {
+            meter.count_quotas_at(ino)
+        } else {
+            meter.quotas_at(ino)
+        };
+        let found = found.map_err(|e| vfs_failure(e.into(), &path))?;
         describe_all(volume, path, &found)
     }
 }
@@ -80,7 +86,13 @@ impl Operation for ShowQuotas {
 impl Operation for ListQuotas {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
-        let found = volume.namespace.quotas_below(ino).map_err(|e| vfs_failure(e.into(), &path))?;
+        let meter = &volume.namespace.quota_meter;
+        let found = if volume.follower.is_some() {
+            meter.count_quotas_below(ino)
+        } else {
+            meter.quotas_below(ino)
+        };
+        let found = found.map_err(|e| vfs_failure(e.into(), &path))?;
         describe_all(volume, path, &found)
     }
 }

@@ -67,8 +67,19 @@ pub(super) fn adds_contents(message: &Message) -> bool {
     matches!(message.name(), "import" | "backup_import" | "snapshot.create")
 }
 
-/// Returns whether a request describes one file, which a mount with `writes=forward` shows as the
-/// leader has it.
+/// Returns whether a request describes files, which a mount with `writes=forward` shows as the
+/// leader has them.
 pub(super) fn describes_file(message: &Message) -> bool {
-    matches!(message.name(), "cid" | "info" | "versions")
+    matches!(
+        message.name(),
+        "cid"
+            | "info"
+            | "versions"
+            | "pin.list"
+            | "pin.status"
+            | "quota_show"
+            | "quota_list"
+            | "policy_show"
+            | "policy_explain"
+    )
 }

@@ -299,3 +299,23 @@ fn only_settled_files_are_read_from_the_page_cache() {
     let map = "import mmap, os, sys; print(mmap.mmap(os.open(sys.argv[1], 0), 0, prot=1)[:])";
     assert_eq!(world.run_ok("python3", &["-c", map, &followed.text("log")]).trim(), "b'line'");
 }
+
+#[test]
+fn follower_reports_current_quotas() {
+    let Some(world) = World::mountable("followers::quotas") else { return };
+    let (volume, mount) = writer(&world);
+    let (follower, followed) = follow(&world, &world.backend_url("b"), &[]);
+    fs::create_dir_all(mount.path("outer/inner")).unwrap();
+    for directory in ["/outer", "/outer/inner"] {
+        volume.cairn(&["quota", "set", directory, "--size", "2MiB"]).ok();
+    }
+    write_synced(&mount.path("outer/inner/file"), "data").unwrap();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    assert_follows(&mount, &followed, "set");
+    for (verb, path) in [("ls", "/"), ("show", "/outer/inner/file")] {
+        let words = ["--json", "quota", verb, path];
+        let found = follower.cairn(&words).ok().json();
+        assert_eq!(found["quotas"].as_array().unwrap().len(), 2);
+        assert_eq!(found, volume.cairn(&words).ok().json());
+    }
+}

@@ -78,6 +78,18 @@ fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>> {
     Ok(all)
 }
 
+/// Finds every quota in the tree, and counts its usage.
+pub(super) fn count_quotas(reader: &dyn Reader) -> Result<BTreeMap<Ino, Quota>> {
+    let all = all_limits(reader)?;
+    let counts =
+        if all.is_empty() { Counts::new() } else { count(reader, &|ino| all.contains_key(&ino))? };
+    let quotas = all.into_iter().map(|(ino, limits)| {
+        let used = counts.get(&ino).copied().unwrap_or_default();
+        (ino, Quota { limits, used, staged: 0, counted: true })
+    });
+    Ok(quotas.collect())
+}
+
 fn parse(key: &[u8], value: &[u8]) -> Option<QuotaLimits> {
     let limits = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     if limits.is_none() {
@@ -142,18 +154,11 @@ impl QuotaManager {
         let _sequenced = self.db.lock();
         let snapshot = self.db.snapshot()?;
         let reader = snapshot.as_ref();
-        let all = all_limits(reader)?;
-        let counts = if all.is_empty() {
-            Counts::new()
-        } else {
-            count(reader, &|ino| all.contains_key(&ino))?
-        };
+        let all = count_quotas(reader)?;
         let mut inner = self.db.engine().begin()?;
         reader.each(&[keys::USAGE], |key, _| inner.delete(key))?;
         let mut found = HashMap::new();
-        for (ino, limits) in all {
-            let used = counts.get(&ino).copied().unwrap_or_default();
-            let quota = Quota { limits, used, staged: 0, counted: true };
+        for (ino, quota) in all {
             inner.put(&usage_key(ino), &quota.row());
             found.insert(ino, quota);
         }

@@ -1,8 +1,10 @@
 //! Reports quota usage, and reserves quota for writes that are not committed yet.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::ledger::{Getter, detached_directory_error, find_quota_chain, getter};
+use super::ledger::{Getter, Quota, detached_directory_error, find_quota_chain, getter};
+use super::manage::count_quotas;
 use super::records::QuotaUsage;
 use crate::metadata::database::Database;
 use crate::metadata::error::{MetadataError, Result};
@@ -86,10 +88,31 @@ impl QuotaMeter {
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
+    /// Like [`Self::quotas_at`], for a follower, which does not track quotas.
+    pub fn count_quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
+        let all = self.count_all()?;
+        let path =
+            find_quota_chain(&|key| self.db.engine().get(key), ino, &|_| true)?.unwrap_or_default();
+        Ok(path.iter().filter_map(|at| all.get(at).map(|quota| quota.usage(*at))).collect())
+    }
+
+    /// Like [`Self::quotas_below`], for a follower.
+    pub fn count_quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
+        self.keep_below(ino, self.count_all()?.iter().map(|(at, quota)| quota.usage(*at)).collect())
+    }
+
+    fn count_all(&self) -> Result<BTreeMap<Ino, Quota>> {
+        count_quotas(self.db.snapshot()?.as_ref())
+    }
+
     pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         let mut all: Vec<QuotaUsage> =
             self.db.quotas().table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
         all.sort_by_key(|quota| quota.ino);
+        self.keep_below(ino, all)
+    }
+
+    fn keep_below(&self, ino: Ino, all: Vec<QuotaUsage>) -> Result<Vec<QuotaUsage>> {
         let mut below = Vec::new();
         for quota in all {
             let get: Getter<'_> = &|key| self.db.engine().get(key);
