@@ -30,7 +30,7 @@ use crate::replication::{BackendList, Follower, Tombstone};
 use crate::runtime::Shutdown;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::SHARED_TTL;
-use crate::volume::follow::handover::Standing;
+use crate::volume::follow::handover::{Standing, refusal_to_hand_over};
 use crate::volume::follow::leftovers;
 use crate::volume::safety::Assessor;
 use crate::volume::startup::NodeOptions;
@@ -391,6 +391,14 @@ impl Elector {
         let volume = self.state.volume()?;
         announce(&self.node);
         let mount = self.mount.upgrade();
+        // A drain ends every lock, so a refusal should come before it.
+        if let Some(mount) = &mount {
+            let flush =
+                || volume.flush_for_successor().map(|()| volume.vfs.base.access.set_frozen(false));
+            mount.host.while_paused(flush).ok_or_else(|| {
+                refusal_to_hand_over("writes are still waiting for the backends")
+            })??;
+        }
         let _drained = mount.as_ref().map(|mount| mount.host.drain(&self.node.id));
         volume.flush_for_successor()?;
         // Without its monitor, the session raises no alarm for being fenced.

@@ -51,6 +51,18 @@ impl Host {
         }
     }
 
+    /// Runs `work` while the sessions change nothing. Returns `None` if their running changes do not
+    /// finish in time.
+    pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let _admission = self.admission.lock();
+        let sessions = self.sessions.lock().clone();
+        let bridge = self.active.get().bridge().clone();
+        let _paused = bridge
+            .wait(DRAIN_TIMEOUT, join_all(sessions.iter().map(|session| session.pause())))
+            .ok()?;
+        Some(work())
+    }
+
     /// Ends every session with its changes durable, so that open files continue on the next leader.
     /// No session begins while the guard exists. `own` is the name of this node.
     pub fn drain(&self, own: &str) -> MutexGuard<'_, u64> {

@@ -99,9 +99,14 @@ impl Session {
         })
     }
 
+    /// Lets the running changes finish. New ones do not run while the guard exists.
+    pub(super) async fn pause(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
+        self.changes.write().await
+    }
+
     /// Lets the running changes finish, makes all changes durable, and ends the session.
     pub(super) async fn drain(self: Arc<Self>) -> Result<()> {
-        let _changes = self.changes.write().await;
+        let _paused = self.pause().await;
         if self.is_writable && !self.has_ended() {
             self.executor.sync_all().await?;
             self.is_drained.store(!self.has_ended(), Ordering::Release);

@@ -25,6 +25,11 @@ const HANDOVER_LAG: Duration = Duration::from_secs(2);
 const READ_DEADLINE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+pub(crate) fn refusal_to_hand_over(cause: &str) -> Error {
+    Error::new(ErrorCode::Degraded, format!("the leader keeps its role: {cause}"))
+        .with_hint("check the status of its volume, on that machine")
+}
+
 /// How a standby's tree compares with the backends.
 pub(crate) enum Standing {
     /// It has everything, so the node may lead.
@@ -174,13 +179,8 @@ impl Volume {
     /// Stops a leader's writes, and waits until the backends have all of them. After a failure, writes
     /// continue.
     pub(crate) fn flush_for_successor(&self) -> Result<()> {
-        let refusal = |cause: String| {
-            let text =
-                format!("the leader keeps its role: {cause}\nhint: see `cairn status` there");
-            Error::new(ErrorCode::Degraded, text)
-        };
         if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
-            return Err(refusal("its uploads are too far behind".to_owned()));
+            return Err(refusal_to_hand_over("its uploads are too far behind"));
         }
         self.vfs.base.access.set_frozen(true);
         let flush = || {
@@ -188,14 +188,15 @@ impl Volume {
             let local_only = || self.local_only_files();
             if !self.wait_until(UPLOAD_DEADLINE, || local_only() == 0) {
                 let files = counted(local_only(), "file is", "files are");
-                return Err(refusal(format!("{files} on no backend")));
+                return Err(refusal_to_hand_over(&format!("{files} on no backend")));
             }
             self.events.flush();
-            let written = self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE);
-            let sequence = written.map_err(failed)?.sequence;
+            // A later checkpoint, which only records copies, may be written during the wait.
+            let sequence = self.checkpointer.write_local().map_err(failed)?;
+            self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE).map_err(failed)?;
             let has_it = |spec: &BackendSpec| self.checkpointer.held_by(&spec.id) >= sequence;
             if !self.registry.specs().iter().any(has_it) {
-                return Err(refusal("no backend has its last checkpoint".to_owned()));
+                return Err(refusal_to_hand_over("no backend has its last checkpoint"));
             }
             Ok(())
         };
