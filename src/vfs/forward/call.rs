@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::lock_table::Lock;
 use crate::metadata::{InodeFlags, NewNode, RenameMode};
@@ -23,26 +23,26 @@ pub(super) const MAX_WEIGHT: usize = 4096;
 const BYTES_PER_WEIGHT: usize = 16 << 10;
 const MAX_LIST_BYTES: usize = 64 << 10;
 
-#[derive(Clone)]
+/// The payload of a frame, which is not encoded with its message.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(from = "()", into = "()")]
 pub(super) struct Data(pub Bytes);
+
+impl From<()> for Data {
+    fn from((): ()) -> Self {
+        Self(Bytes::new())
+    }
+}
+
+impl From<Data> for () {
+    fn from(_: Data) {}
+}
 
 impl Data {
     pub fn copy_of(bytes: &[u8]) -> Self {
         let mut buffer = Buffer::with_capacity(bytes.len());
         buffer.extend_from_slice(bytes);
         Self(buffer.freeze())
-    }
-}
-
-impl Serialize for Data {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
-}
-
-impl<'de> Deserialize<'de> for Data {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        <&[u8]>::deserialize(deserializer).map(Self::copy_of)
     }
 }
 
@@ -131,6 +131,9 @@ pub(super) enum Call {
         ticket: Option<u64>,
     },
     CancelLock(u64),
+    /// A descriptor with this `flock` is being closed. If it is the last, the kernel reports that only
+    /// after `close` has returned.
+    MayUnlock(Lock),
 }
 
 impl Call {

@@ -105,7 +105,7 @@ impl Client {
     }
 
     async fn attempt(&self, link: Arc<Link>, mut call: Call, thread: u32) -> Outcome {
-        // Commands query the mount to find its volume.
+        // Queries need not wait: this node's own tree answers them.
         let is_early = self.awaits_first_leader(&link) && !matches!(call, Call::Query(_));
         if is_early || link.ended().is_cancelled() {
             return self.without_leader(&call).await;

@@ -44,7 +44,7 @@ impl Drop for CallGuard<'_> {
         let state = self.0.state.lock();
         if state.pending.contains_key(&self.1)
             && let Some(frames) = &state.frames
-            && let Ok(frame) = encode(&ToLeader::Cancel(self.1))
+            && let Ok(frame) = encode(ToLeader::Cancel(self.1))
         {
             // The end of the connection cancels the call too.
             drop(frames.send((frame, None)));
@@ -86,7 +86,7 @@ impl Connection {
             return Err(Fault::NotRun);
         }
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
-        let frame = encode(&ToLeader::Call(id, Box::new(call))).map_err(|_| Errno::TOOBIG)?;
+        let frame = encode(ToLeader::Call(id, Box::new(call))).map_err(|_| Errno::TOOBIG)?;
         let (sender, answer) = oneshot::channel();
         {
             let mut state = self.state.lock();

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, MAX_DATA_BYTES, OpenTarget, Query, io_error};
-use super::lock_table::LockTable;
+use super::lock_table::{LockTable, RELEASE_DELAY};
 use super::task::resolve;
 use crate::metadata::NewNode;
 use crate::types::{FileKind, Ino, Name};
@@ -28,6 +28,7 @@ const LISTING_ENTRIES: usize = 128;
 const MIN_SEALED_BYTES: u64 = 1 << 20;
 /// How often a creation restarts because other nodes create and remove the name meanwhile.
 const CREATE_ATTEMPTS: usize = 16;
+const RELEASE_POLL: Duration = Duration::from_millis(2);
 
 pub(super) struct Executor {
     session: u64,
@@ -171,6 +172,13 @@ impl Executor {
             Call::Fsync(id) => return resolve(fs.fsync(id)).await.map(|()| Answer::Synced(true)),
             Call::SyncDirectory(ino) => resolve(fs.sync_directory(ino)).await?,
             Call::SetLock { lock, ticket } => {
+                let start = Instant::now();
+                while ticket.is_none()
+                    && start.elapsed() < RELEASE_DELAY
+                    && self.locks.lock().awaits_release(self.session, lock)
+                {
+                    tokio::time::sleep(RELEASE_POLL).await;
+                }
                 let wait = self.locks.lock().set(self.session, lock, ticket)?;
                 if let Some(granted) = wait {
                     granted.await.map_err(|_| Errno::INTR)?;
@@ -181,6 +189,7 @@ impl Executor {
                     order: locks.changes,
                 });
             }
+            Call::MayUnlock(lock) => self.locks.lock().note_close(self.session, lock),
             Call::CancelLock(ticket) => self.locks.lock().cancel(self.session, ticket),
         }
         Ok(Answer::Done)

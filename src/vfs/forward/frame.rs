@@ -1,24 +1,23 @@
 //! The frames in the two bodies of a node's HTTP request to the leader: a little-endian 32-bit
-//! length, and a message in postcard's encoding. An empty frame is a heartbeat.
+//! length, a message in postcard's encoding, and its payload. An empty frame is a heartbeat.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use http_body::{Body, Frame};
-use postcard::ser_flavors::Size;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::call::{Call, MAX_DATA_BYTES, Outcome};
+use super::call::{Answer, Call, MAX_DATA_BYTES, Outcome};
 use crate::runtime::buffers::Buffer;
 
-pub(crate) const PROTOCOL_VERSION: u32 = 1;
+pub(crate) const PROTOCOL_VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
@@ -39,6 +38,26 @@ pub(super) enum FromLeader {
     Drained,
 }
 
+pub(super) trait Message: Serialize + DeserializeOwned {
+    /// Returns the file data, which follows the encoded message so that neither end copies it.
+    fn payload(&mut self) -> Option<&mut Bytes>;
+}
+
+impl Message for ToLeader {
+    fn payload(&mut self) -> Option<&mut Bytes> {
+        let Self::Call(_, call) = self else { return None };
+        let Call::Write { data, .. } = &mut **call else { return None };
+        Some(&mut data.0)
+    }
+}
+
+impl Message for FromLeader {
+    fn payload(&mut self) -> Option<&mut Bytes> {
+        let Self::Answer(_, Ok(Answer::Data(data))) = self else { return None };
+        Some(&mut data.0)
+    }
+}
+
 pub(super) fn malformed(cause: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("malformed frame: {cause}"))
 }
@@ -50,59 +69,82 @@ fn check_length(len: usize) -> io::Result<usize> {
     Ok(len)
 }
 
-pub(super) fn encode(message: &impl Serialize) -> io::Result<Bytes> {
-    let len = check_length(
-        postcard::serialize_with_flavor(message, Size::default()).map_err(malformed)?,
-    )?;
-    let mut frame = Buffer::with_capacity(HEADER_BYTES + len);
-    frame.extend_from_slice(&(len as u32).to_le_bytes());
-    postcard::to_io(message, &mut *frame).map_err(malformed)?;
-    Ok(frame.freeze())
+pub(super) struct Encoded {
+    /// The length and the message.
+    pub head: Bytes,
+    payload: Bytes,
+}
+
+pub(super) fn encode(mut message: impl Message) -> io::Result<Encoded> {
+    let payload = message.payload().cloned().unwrap_or_default();
+    let mut head = postcard::to_extend(&message, vec![0; HEADER_BYTES]).map_err(malformed)?;
+    let len = check_length(head.len() - HEADER_BYTES + payload.len())?;
+    head[..HEADER_BYTES].copy_from_slice(&(len as u32).to_le_bytes());
+    Ok(Encoded { head: head.into(), payload })
+}
+
+fn decode<T: Message>(frame: &Bytes) -> io::Result<T> {
+    let (mut message, rest) = postcard::take_from_bytes::<T>(frame).map_err(malformed)?;
+    match message.payload() {
+        Some(payload) => *payload = frame.slice_ref(rest),
+        None if rest.is_empty() => {}
+        None => return Err(malformed("bytes follow the message")),
+    }
+    Ok(message)
+}
+
+/// Moves bytes from `input` until `part` has `len`, or the input is used up.
+fn top_up(part: &mut Vec<u8>, len: usize, input: &mut Bytes) {
+    part.extend_from_slice(&input.split_to(input.len().min(len - part.len())));
 }
 
 #[derive(Default)]
-pub(super) struct Decoder(BytesMut);
+pub(super) struct Decoder {
+    input: Bytes,
+    header: Vec<u8>,
+    /// The part of the frame that has arrived after its header.
+    partial: Option<Buffer>,
+}
 
 impl Decoder {
-    /// Reads more input. Returns false at its end.
+    /// Reads more input, once [`Self::take`] has returned `None`. Returns false at its end.
     pub async fn fill(
         &mut self,
         input: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
     ) -> io::Result<bool> {
         let chunk = tokio::time::timeout(SILENCE, input.next()).await?.transpose()?;
-        Ok(chunk.inspect(|chunk| self.0.extend_from_slice(chunk)).is_some())
+        Ok(chunk.map(|chunk| self.input = chunk).is_some())
     }
 
     /// Returns the next message, if it is complete.
-    pub fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
-        while let Some((header, rest)) = self.0.split_first_chunk() {
+    pub fn take<T: Message>(&mut self) -> io::Result<Option<T>> {
+        loop {
+            top_up(&mut self.header, HEADER_BYTES, &mut self.input);
+            let Some(header) = self.header.first_chunk() else { return Ok(None) };
             let len = check_length(u32::from_le_bytes(*header) as usize)?;
-            let Some(frame) = rest.get(..len) else { break };
-            let message = match (len > 0)
-                .then(|| postcard::take_from_bytes(frame))
-                .transpose()
-                .map_err(malformed)?
-            {
-                Some((message, [])) => Some(message),
-                Some(_) => return Err(malformed("bytes follow the message")),
-                None => None,
-            };
-            self.0.advance(HEADER_BYTES + len);
-            if message.is_some() {
-                return Ok(message);
+            let mut frame = self.partial.take().unwrap_or_else(|| Buffer::with_capacity(len));
+            top_up(&mut frame, len, &mut self.input);
+            if frame.len() < len {
+                self.partial = Some(frame);
+                return Ok(None);
+            }
+            self.header.clear();
+            if len > 0 {
+                return decode(&frame.freeze()).map(Some);
             }
         }
-        Ok(None)
     }
 }
 
 /// A frame, and the weight that it holds until it is sent. The calls' weights bound the queue.
-type Queued = (Bytes, Option<OwnedSemaphorePermit>);
+type Queued = (Encoded, Option<OwnedSemaphorePermit>);
 pub(super) type Sender = mpsc::UnboundedSender<Queued>;
 
 /// A body of frames, which ends with its last sender.
 pub(crate) struct Outgoing {
     frames: mpsc::UnboundedReceiver<Queued>,
+    /// The rest of the frame whose head was sent last.
+    payload: Bytes,
     heartbeat: Interval,
 }
 
@@ -110,7 +152,7 @@ pub(super) fn channel() -> (Sender, Outgoing) {
     let (sender, frames) = mpsc::unbounded_channel();
     let mut heartbeat = tokio::time::interval(HEARTBEAT);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    (sender, Outgoing { frames, heartbeat })
+    (sender, Outgoing { frames, payload: Bytes::new(), heartbeat })
 }
 
 impl Body for Outgoing {
@@ -121,8 +163,14 @@ impl Body for Outgoing {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if !self.payload.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.payload)))));
+        }
         if let Poll::Ready(next) = self.frames.poll_recv(context) {
-            return Poll::Ready(next.map(|(frame, _)| Ok(Frame::data(frame))));
+            return Poll::Ready(next.map(|(frame, _)| {
+                self.payload = frame.payload;
+                Ok(Frame::data(frame.head))
+            }));
         }
         self.heartbeat
             .poll_tick(context)
@@ -130,13 +178,18 @@ impl Body for Outgoing {
     }
 }
 
+#[cfg(any(test, fuzzing))]
+fn decoder_of(input: &[u8]) -> Decoder {
+    Decoder { input: Bytes::copy_from_slice(input), ..Decoder::default() }
+}
+
 /// Decodes `input` as each direction of a forwarding connection, and as the content of one frame.
 #[cfg(any(test, fuzzing))]
 pub fn fuzz_forwarding(input: &[u8]) {
     for stream in [input, &[&(input.len() as u32).to_le_bytes(), input].concat()] {
-        let mut calls = Decoder(stream.into());
+        let mut calls = decoder_of(stream);
         while let Ok(Some(_)) = calls.take::<ToLeader>() {}
-        let mut answers = Decoder(stream.into());
+        let mut answers = decoder_of(stream);
         while let Ok(Some(_)) = answers.take::<FromLeader>() {}
     }
 }
@@ -144,18 +197,26 @@ pub fn fuzz_forwarding(input: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vfs::forward::call::Data;
 
     #[test]
     fn messages_survive_any_split() {
-        let frames =
-            (0..300).map(|id| [&encode(&ToLeader::Cancel(id)).unwrap()[..], &[0; 4]].concat());
+        let payload = |id: u64| (0..id).map(|byte| byte as u8).collect::<Bytes>();
+        let frames = (0..300).map(|id| {
+            let frame =
+                encode(FromLeader::Answer(id, Ok(Answer::Data(Data(payload(id)))))).unwrap();
+            [&frame.head[..], &frame.payload, &[0; 4]].concat()
+        });
         let stream: Vec<u8> = frames.flatten().collect();
         for size in 1..20 {
             let mut decoder = Decoder::default();
             let mut ids = Vec::new();
             for chunk in stream.chunks(size) {
-                decoder.0.extend_from_slice(chunk);
-                while let Some(ToLeader::Cancel(id)) = decoder.take().unwrap() {
+                decoder.input = Bytes::copy_from_slice(chunk);
+                while let Some(FromLeader::Answer(id, Ok(Answer::Data(data)))) =
+                    decoder.take().unwrap()
+                {
+                    assert_eq!(data.0, payload(id));
                     ids.push(id);
                 }
             }
@@ -166,7 +227,7 @@ mod tests {
     #[test]
     fn malformed_frames_are_errors() {
         for frame in [&[255; 4][..], &[1, 0, 0, 0, 9], &[3, 0, 0, 0, 1, 1, 1]] {
-            assert!(Decoder(frame.into()).take::<ToLeader>().is_err());
+            assert!(decoder_of(frame).take::<ToLeader>().is_err());
         }
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..20_000 {

@@ -2,6 +2,7 @@
 //! the leader's own programs cannot starve the others.
 
 use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use crate::types::Ino;
 const MAX_LOCKS: usize = 16_384;
 /// Its waiting requests. They must leave room for other calls in `MAX_WEIGHT`.
 const MAX_WAITERS: usize = 1024;
+/// How long after a close the release of its `flock` is expected.
+pub(super) const RELEASE_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LockMode {
@@ -47,9 +50,15 @@ impl Lock {
 struct Claim {
     session: u64,
     lock: Lock,
+    /// When its owner last closed a descriptor that has the lock.
+    closed: Option<Instant>,
 }
 
 impl Claim {
+    fn new(session: u64, lock: Lock) -> Self {
+        Self { session, lock, closed: None }
+    }
+
     fn owner(&self) -> (u64, u64, bool) {
         (self.session, self.lock.owner, self.lock.is_flock)
     }
@@ -90,18 +99,33 @@ impl LockTable {
 
     /// Returns a lock that is in the way. That of another machine has the process ID 0.
     pub fn test(&self, session: u64, lock: Lock) -> Option<Lock> {
-        let found = self.blockers(Claim { session, lock }).next()?;
+        let found = self.blockers(Claim::new(session, lock)).next()?;
         Some(Lock { pid: if found.session == session { found.lock.pid } else { 0 }, ..found.lock })
     }
 
     pub fn holds(&self, session: u64, lock: Lock) -> bool {
-        let owner = Claim { session, lock }.owner();
+        let owner = Claim::new(session, lock).owner();
         self.held.get(&lock.ino).is_some_and(|all| all.iter().any(|held| held.owner() == owner))
+    }
+
+    pub fn note_close(&mut self, session: u64, lock: Lock) {
+        let owner = Claim::new(session, lock).owner();
+        let claims = self.held.get_mut(&lock.ino).into_iter().flatten();
+        claims
+            .filter(|held| held.owner() == owner)
+            .for_each(|held| held.closed = Some(Instant::now()));
+    }
+
+    /// Returns whether a request is blocked, but only by locks that may have ended with a close.
+    pub fn awaits_release(&self, session: u64, lock: Lock) -> bool {
+        let mut blockers = self.blockers(Claim::new(session, lock)).peekable();
+        blockers.peek().is_some()
+            && blockers.all(|held| held.closed.is_some_and(|at| at.elapsed() < RELEASE_DELAY))
     }
 
     /// Replaces the owner's locks in the range, and merges neighbours of one mode.
     fn apply(&mut self, claim: Claim) {
-        let Claim { session, lock } = claim;
+        let Claim { session, lock, .. } = claim;
         self.changes += 1;
         let before = self.held.remove(&lock.ino).unwrap_or_default();
         let mut merged = lock;
@@ -119,10 +143,10 @@ impl LockTable {
             } else {
                 let head = (old.first < lock.first).then(|| Lock { last: lock.first - 1, ..old });
                 let tail = (old.last > lock.last).then(|| Lock { first: lock.last + 1, ..old });
-                after.extend(head.into_iter().chain(tail).map(|lock| Claim { session, lock }));
+                after.extend(head.into_iter().chain(tail).map(|lock| Claim::new(session, lock)));
             }
         }
-        after.extend((lock.mode != LockMode::Unlocked).then_some(Claim { session, lock: merged }));
+        after.extend((lock.mode != LockMode::Unlocked).then_some(Claim::new(session, merged)));
         let count = self.counts.entry(session).or_default();
         *count = *count + after.len() - before.len();
         if !after.is_empty() {
@@ -170,7 +194,7 @@ impl LockTable {
         if lock.first > lock.last || lock.last > Lock::END {
             return Err(Errno::INVAL);
         }
-        let claim = Claim { session, lock };
+        let claim = Claim::new(session, lock);
         let is_split = |held: &Claim| {
             held.owner() == claim.owner()
                 && held.lock.first < lock.first
@@ -195,7 +219,7 @@ impl LockTable {
         }
         if lock.is_flock {
             // As flock(2) describes, a conversion gives up the old lock.
-            self.apply(Claim { session, lock: lock.release() });
+            self.apply(Claim::new(session, lock.release()));
         } else if self.would_deadlock(claim) {
             return Err(Errno::DEADLK);
         }

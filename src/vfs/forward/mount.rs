@@ -307,9 +307,14 @@ impl Operations for ForwardingVfs {
         let is_dirty = self.client.files.get(id).is_ok_and(|file| file.unflushed().is_some());
         self.run(is_dirty, |client, _| async move {
             let mut locks = client.held.on(client.files.get(id)?.ino);
+            let flock = locks.iter().find(|held| held.handle == id && held.lock.is_flock).cloned();
             locks.retain(|held| held.lock.owner == owner && !held.lock.is_flock);
             let closing = Closing { client, locks };
             let flushed = closing.client.sync(id, false).await;
+            if let Some(held) = flock {
+                // If the link has ended, so has the lock.
+                drop(held.link.call(Call::MayUnlock(held.lock)).await);
+            }
             flushed.and(closing.release().await)
         })
     }
@@ -341,6 +346,10 @@ impl Operations for ForwardingVfs {
     }
 
     fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
+        // Each node has a volume folder of its own.
+        if ino == Ino::ROOT && name.strip_prefix(VIRTUAL_PREFIX) == Some(b"volume") {
+            return self.client.own.get_xattr(ino, name, caller);
+        }
         let is_virtual = name.starts_with(VIRTUAL_PREFIX);
         if !is_virtual && self.client.xattrs.has_none(ino) {
             return Response::Ready(Err(Errno::NODATA.into()));

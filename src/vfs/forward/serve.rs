@@ -60,7 +60,7 @@ impl Server {
         while let Some(finished) = self.tasks.join_next().await {
             finished??;
         }
-        if session.is_drained() && self.frames.send((encode(&FromLeader::Drained)?, None)).is_ok() {
+        if session.is_drained() && self.frames.send((encode(FromLeader::Drained)?, None)).is_ok() {
             // Closing with unread input would reset the connection, and could discard that frame.
             while matches!(Decoder::default().fill(&mut input).await, Ok(true)) {}
         }
@@ -119,8 +119,8 @@ impl Server {
         let frames = self.frames.clone();
         self.tasks.spawn(async move {
             let outcome = work.await.unwrap_or(Err(Fault::Unknown));
-            let frame = encode(&FromLeader::Answer(id, outcome))
-                .or_else(|_| encode(&FromLeader::Answer(id, Err(Errno::TOOBIG.into()))))?;
+            let frame = encode(FromLeader::Answer(id, outcome))
+                .or_else(|_| encode(FromLeader::Answer(id, Err(Errno::TOOBIG.into()))))?;
             frames.send((frame, Some(weight))).map_err(|_| io::ErrorKind::BrokenPipe)?;
             Ok(id)
         });

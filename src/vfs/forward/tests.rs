@@ -47,7 +47,7 @@ fn lock(ino: u64, ticket: Option<u64>) -> Call {
 
 #[test]
 fn malformed_frame_ends_only_its_own_session() {
-    let waiting = encode(&ToLeader::Call(1, Box::new(lock(2, Some(1))))).unwrap();
+    let waiting = encode(ToLeader::Call(1, Box::new(lock(2, Some(1))))).unwrap().head;
     // Too long; an unknown kind of message; a number that is in use.
     for frame in
         [Bytes::from_static(&[255; 4]), Bytes::from_static(&[1, 0, 0, 0, 9]), waiting.clone()]

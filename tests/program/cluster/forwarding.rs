@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use rustix::fs::{FlockOperation, XattrFlags, fcntl_lock, fgetxattr, fsetxattr, getxattr};
+use rustix::fs::{
+    FlockOperation, OFlags, XattrFlags, fcntl_lock, fcntl_setfl, fgetxattr, fsetxattr, getxattr,
+};
 
 use super::site::{Site, assert_read_only, await_file, write_synced};
 use crate::support::{Mount, Random, World, wait_until};
@@ -121,6 +123,44 @@ fn open_sees_what_another_node_has_closed() {
 }
 
 #[test]
+fn late_append_mode_and_commands_see_other_nodes_changes() {
+    let Some(world) = World::mountable("forwarding::late") else { return };
+    let Some(site) = Site::start(&world, "forwarding::late") else { return };
+    let [a, b, c] = three(&site);
+    let files = [&a, &b, &c].map(|mount| open(mount, "log"));
+    for (mut file, text) in files.into_iter().zip(["a", "b", "c"]) {
+        fcntl_setfl(&file, OFlags::APPEND).unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+    }
+    assert_eq!(fs::read_to_string(a.path("log")).unwrap(), "abc");
+
+    fs::create_dir(c.path("new")).unwrap();
+    site.cairn("b", &["policy", "show", "/new"]).ok();
+    let mut folder = [0; 4096];
+    let len = getxattr(&b.at, "user.cairn.volume", &mut folder[..]).unwrap();
+    assert!(folder[..len].ends_with(b"/b"));
+}
+
+#[test]
+fn refused_handover_keeps_locks() {
+    let Some(world) = World::mountable("forwarding::refusal") else { return };
+    let Some(mut site) = Site::start(&world, "forwarding::refusal") else { return };
+    site.settings = "&lease=60".to_owned();
+    site.init();
+    let a = site.mount("a", "master", &["-o", "writes=forward"]);
+    let b = site.mount("b", "worker", &["-o", "writes=forward"]);
+    site.cairn("a", &["policy", "set", "level=LOCAL_DURABILITY"]).ok();
+    site.cairn("a", &["queue", "pause"]).ok();
+    fs::write(a.path("file"), "on no backend").unwrap();
+    let mut held = open(&b, "lock");
+    held.lock().unwrap();
+    site.cairn("b", &["cluster", "promote"]).fails(4, &["the leader keeps its role"]);
+    held.write_all(b"still held").unwrap();
+    assert!(open(&a, "lock").try_lock().is_err());
+    held.unlock().unwrap();
+}
+
+#[test]
 fn locks_exclude_other_nodes_and_end_with_the_lease() {
     let Some(world) = World::mountable("forwarding::locks") else { return };
     let Some(site) = Site::start(&world, "forwarding::locks") else { return };
@@ -136,6 +176,11 @@ fn locks_exclude_other_nodes_and_end_with_the_lease() {
         drop(held);
         fcntl_lock(&wanted, FlockOperation::NonBlockingLockExclusive).unwrap();
         wanted.lock().unwrap();
+        for _ in 0..20 {
+            wanted.unlock().unwrap();
+            open(holder, "lock").lock().unwrap();
+            wanted.try_lock().expect("the close has released the lock");
+        }
     }
 
     let held = open(&b, "lock");
@@ -247,4 +292,42 @@ fn option_needs_a_leader_that_has_it() {
     assert_eq!(fs::read_to_string(a.path("file")).unwrap(), "data");
     site.etcd.restart();
     wait_until("it is writable again", || fs::write(a.path("other"), "").is_ok());
+}
+
+#[test]
+fn leader_admits_only_members_that_may_write() {
+    let Some(world) = World::mountable("forwarding::roles") else { return };
+    let Some(mut site) = Site::start(&world, "forwarding::roles") else { return };
+    site.settings = "&lease=60".to_owned();
+    site.init();
+    let _a = site.mount("a", "master", &["-o", "writes=forward"]);
+    // A leecher's own mount refuses the option, so curl stands in for it.
+    site.mount("b", "leecher", &[]).kill();
+    let key = "/cairn/lab/members/b";
+    let mut member = site.etcd.control(&["get", key, "--print-value-only"]).ok().json();
+    let digest = world.run_ok("sh", &["-c", "printf leecher | sha256sum"]);
+    member["token_digest"] = digest[..64].into();
+    site.etcd.control(&["put", key, &member.to_string()]).ok();
+
+    let address = site.status("a")["nodes"][0]["address"].as_str().unwrap().to_owned();
+    let connect = |token: &str, version: u32| {
+        let url = format!("https://{address}/v1/mount/{version}");
+        let words = [
+            "-sk",
+            "--noproxy",
+            "*",
+            "-w",
+            " %{http_code}",
+            "--oauth2-bearer",
+            token,
+            "-d",
+            "",
+            &url,
+        ];
+        world.run_ok("curl", &words)
+    };
+    wait_until("the leader knows the token", || !connect("leecher", 2).ends_with("401"));
+    assert_eq!(connect("leecher", 2), "only a master or a worker may write 409");
+    assert!(connect("leecher", 0).contains("another protocol"));
+    assert_eq!(connect("stranger", 2).trim(), "401");
 }
