@@ -3,6 +3,7 @@
 use cairnfs::replication::machine::Content;
 use cairnfs::types::Cid;
 
+use crate::invariants::is_proof;
 use crate::world::{World, short};
 
 impl World {
@@ -21,6 +22,14 @@ impl World {
             let (places, policy) = (self.machine.places(), self.machine.policy_of(&record));
             let content = Content { root: &root, record: &record, policy: &policy };
             if content.may_evict(Some(&confirmed), &self.machine.moment(&places)) {
+                let proofs = record
+                    .copies
+                    .iter()
+                    .filter(|copy| !copy.backend.is_local() && is_proof(copy))
+                    .count();
+                if proofs < usize::from(policy.min) {
+                    self.fail(&format!("{} is evicted with {proofs} proven copies", short(&root)));
+                }
                 self.note(format!("local {} leaves the cache", short(&root)));
                 self.places[0].truth.remove(&root);
                 self.check_above_min(&root);

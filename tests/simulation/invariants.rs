@@ -12,6 +12,13 @@ use cairnfs::types::{BackendId, Cid};
 use crate::location::Location;
 use crate::world::{GRACE, HOUR, World, short};
 
+/// Restates the rule instead of calling the code under test. A backend's acknowledgement proves nothing.
+pub fn is_proof(copy: &CopyRecord) -> bool {
+    let is_unread = copy.method == VerifyMethod::Audit
+        || (copy.method == VerifyMethod::Written && !copy.backend.is_local());
+    copy.state == CopyState::Verified && !is_unread
+}
+
 impl World {
     /// Checks that no acknowledged pin is lost unless faults destroyed at least as many replicas as
     /// were acknowledged since the pin was last healthy.
@@ -105,11 +112,7 @@ impl World {
         let Some(known) = self.contents.get(root) else { return };
         let record = self.content(root).unwrap();
         let verified = |id: &cairnfs::types::BackendId| {
-            // Restate the rule instead of calling the code under test.
-            let proof = |copy: &CopyRecord| {
-                copy.state == CopyState::Verified && copy.method != VerifyMethod::Audit
-            };
-            record.copies.iter().any(|copy| copy.backend == *id && proof(copy))
+            record.copies.iter().any(|copy| copy.backend == *id && is_proof(copy))
         };
         let domains: BTreeSet<&String> = self
             .places
