@@ -144,8 +144,7 @@ fn late_append_mode_and_commands_see_other_nodes_changes() {
 #[test]
 fn refused_handover_keeps_locks() {
     let Some(world) = World::mountable("forwarding::refusal") else { return };
-    let Some(mut site) = Site::start(&world, "forwarding::refusal") else { return };
-    site.settings = "&lease=60".to_owned();
+    let Some(site) = Site::start(&world, "forwarding::refusal") else { return };
     site.init();
     let a = site.mount("a", "master", &["-o", "writes=forward"]);
     let b = site.mount("b", "worker", &["-o", "writes=forward"]);
@@ -297,8 +296,7 @@ fn option_needs_a_leader_that_has_it() {
 #[test]
 fn leader_admits_only_members_that_may_write() {
     let Some(world) = World::mountable("forwarding::roles") else { return };
-    let Some(mut site) = Site::start(&world, "forwarding::roles") else { return };
-    site.settings = "&lease=60".to_owned();
+    let Some(site) = Site::start(&world, "forwarding::roles") else { return };
     site.init();
     let _a = site.mount("a", "master", &["-o", "writes=forward"]);
     // A leecher's own mount refuses the option, so curl stands in for it.
