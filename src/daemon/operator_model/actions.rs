@@ -156,7 +156,7 @@ impl Model {
                 self.probe(folder);
             }
         }
-        if let Some(file) = self.ledger.protected().find(|file| !self.site.has_block_of(*file)) {
+        if let Some(file) = self.ledger.protected().find(|file| !self.site.has_bytes_of(*file)) {
             return Err(format!("acknowledged file {file} was deleted from its last backend"));
         }
         (0..self.folders.len()).try_for_each(|folder| self.check_status(folder))
@@ -392,10 +392,11 @@ impl Model {
         if site::newest_manifest(&backup) == site::newest_manifest(&self.site.location(backend)) {
             return format!("b{backend} has no checkpoint after its backup");
         }
+        let uploaded = self.ledger.uploaded(&self.site);
         self.site.restore(backend, &backup);
         // The backup contains an old ownership record.
         self.folders.iter_mut().for_each(|folder| folder.replaced = false);
-        self.ledger.roll_back(&self.site, backend, step);
+        self.ledger.roll_back(&self.site, backend, step, &uploaded);
         self.change_backends();
         format!("rolled b{backend} back to step {step}")
     }

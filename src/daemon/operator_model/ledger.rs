@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::site::Site;
+use super::site::{Form, Site};
 
 #[derive(Default)]
 struct Entry {
@@ -47,11 +47,28 @@ impl Ledger {
         }
     }
 
-    /// Records that `backend` was restored from a backup made in `step`.
-    pub fn roll_back(&mut self, site: &Site, backend: usize, step: usize) {
+    /// Returns the files whose block is on a backend.
+    pub fn uploaded(&self, site: &Site) -> BTreeSet<u64> {
+        self.files.keys().copied().filter(|file| site.has(*file, Form::Block)).collect()
+    }
+
+    /// Records that `backend` was restored from a backup made in `step`. The patches of the files that
+    /// were `uploaded` before that are obsolete, so they do not count as copies.
+    pub fn roll_back(
+        &mut self,
+        site: &Site,
+        backend: usize,
+        step: usize,
+        uploaded: &BTreeSet<u64>,
+    ) {
         for (file, entry) in &mut self.files {
             entry.witnesses.retain(|witness, since| *witness != backend || *since < step);
-            entry.rolled_back |= entry.witnesses.is_empty() || !site.has_block_of(*file);
+            let has_copy = if uploaded.contains(file) {
+                site.has(*file, Form::Block)
+            } else {
+                site.has_bytes_of(*file)
+            };
+            entry.rolled_back |= entry.witnesses.is_empty() || !has_copy;
         }
     }
 

@@ -21,6 +21,13 @@ pub const BACKENDS: usize = 3;
 /// One block, and a size that no metadata block has.
 const FILE_BYTES: usize = 97;
 
+/// How a backend stores a file's bytes.
+#[derive(Clone, Copy)]
+pub enum Form {
+    Block,
+    Patch,
+}
+
 pub struct Site {
     root: tempfile::TempDir,
     /// Backends that refuse every request.
@@ -99,10 +106,16 @@ impl Site {
     }
 
     /// Returns whether any backend has the file's bytes, in a block or in the journal.
-    pub fn has_block_of(&self, file: u64) -> bool {
+    pub fn has_bytes_of(&self, file: u64) -> bool {
+        // Blocks last as well: a patch may be sealed and trimmed during the search.
+        [Form::Block, Form::Patch, Form::Block].into_iter().any(|form| self.has(file, form))
+    }
+
+    pub fn has(&self, file: u64, form: Form) -> bool {
         let wanted = content(file);
         if let Some(keyring) = &self.keyring {
-            return (0..BACKENDS).any(|one| has_encrypted(&self.location(one), keyring, &wanted));
+            return (0..BACKENDS)
+                .any(|one| has_encrypted(&self.location(one), keyring, &wanted, form));
         }
         let is_block = |path: &PathBuf| {
             fs::metadata(path).is_ok_and(|found| found.len() == FILE_BYTES as u64)
@@ -114,14 +127,15 @@ impl Site {
         let files = |folder| {
             (0..BACKENDS).flat_map(move |one| files_below(&self.location(one).join(folder)))
         };
-        // Blocks last as well: a patch may be sealed and trimmed during the search.
-        let has_block = || files("blocks").any(|path| is_block(&path));
-        has_block() || files("journal").any(|path| has_patch(&path)) || has_block()
+        match form {
+            Form::Block => files("blocks").any(|path| is_block(&path)),
+            Form::Patch => files("journal").any(|path| has_patch(&path)),
+        }
     }
 }
 
 /// Searches an encrypted backend as a machine that has never seen it would.
-fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8]) -> bool {
+fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bool {
     static BRIDGE: LazyLock<Bridge> = LazyLock::new(|| Bridge::start(1).unwrap());
     let (scratch, bridge) = (tempfile::tempdir().unwrap(), &*BRIDGE);
     let keys = KeyStore::of_volume(scratch.path());
@@ -143,7 +157,10 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8]) -> bool {
         });
         envelopes.any(|records| records.windows(FILE_BYTES).any(|part| part == wanted))
     };
-    has_block() || files_below(&dir.join("journal")).into_iter().any(has_patch) || has_block()
+    match form {
+        Form::Block => has_block(),
+        Form::Patch => files_below(&dir.join("journal")).into_iter().any(has_patch),
+    }
 }
 
 /// Returns the file name of the newest manifest in a backend's directory.
