@@ -233,6 +233,10 @@ impl S3Server {
             ("NO_CHECK_BUCKET", "true"),
         ];
         command.envs(settings.map(|(key, value)| (format!("RCLONE_CONFIG_S3_{key}"), value)));
+        // It misreads the empty delimiter of rclone's recursive listing, and returns no objects.
+        if self.software == S3Implementation::S3sFs {
+            command.arg("--disable=ListR");
+        }
         // Without checksums, because not every server's ETag is an MD5.
         command
             .args(["--config=/dev/null", "--use-server-modtime", "--ignore-checksum"])
@@ -272,7 +276,9 @@ impl S3Server {
 
     /// Deletes the object with this key, or the objects below it.
     pub fn delete(&self, key: &str) {
-        self.rclone(&["delete", &format!("s3:{BUCKET}/{key}")]);
+        // Given the key as its path, rclone sends a HEAD, which s3s-fs fails for a directory.
+        let [object, below] = ["", "/**"].map(|rest| format!("--include=/{key}{rest}"));
+        self.rclone(&["delete", &format!("s3:{BUCKET}"), &object, &below]);
     }
 }
 
