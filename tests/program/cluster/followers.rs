@@ -43,6 +43,8 @@ fn change(top: &Path, random: &mut Random) -> std::io::Result<()> {
     let len = [0, 10, 5000, 3 << 20][random.below(4)];
     let open = || File::options().write(true).open(&one);
     match random.below(11) {
+        // Without a write, a close does not wait for the truncation.
+        0 | 1 if len == 0 => write_synced(&one, random.bytes(len)),
         0 | 1 => fs::write(&one, random.bytes(len)),
         2 | 3 => {
             let file = open()?;
