@@ -5,7 +5,6 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::cluster::node::Node;
-use super::placement::exports_files;
 use super::state::DaemonState;
 use super::unmount::{remount, umount};
 use crate::admin::dispatch::dispatch;
@@ -71,14 +70,6 @@ impl DaemonState {
         let volume = self.volume()?;
         if let Some(node) = self.node().filter(|_| message.name() == GetStats::NAME) {
             node.update_gauges(&volume);
-        }
-        if exports_files(message) {
-            volume.require_sealed().map_err(|error| {
-                match self.node().and_then(|node| node.leader_name()) {
-                    Some(leader) => error.with_hint(format!("the writer is node \"{leader}\"")),
-                    None => error,
-                }
-            })?;
         }
         let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
         let requests = &self.requests;

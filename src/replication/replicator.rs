@@ -339,7 +339,16 @@ impl Replicator {
     /// # Errors
     /// Returns `NoGoodCopy` with each backend's failure.
     pub fn fetch(&self, id: &Cid) -> Result<Bytes> {
-        self.shared.fetcher.block(id)
+        let shared = &self.shared;
+        match shared.fetcher.block(id) {
+            // The writer may still be uploading this content. With its whereabouts, the fetch waits.
+            Err(_) if shared.registry.is_following() && shared.namespace.content(id)?.is_some() => {
+                shared
+                    .fetcher
+                    .wanted(&Wanted { whereabouts: shared.whereabouts(id)?, ..Wanted::new(*id) })
+            }
+            result => result,
+        }
     }
 
     /// Returns the block if the local store has an intact copy. Contacts no backend.

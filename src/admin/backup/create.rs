@@ -61,8 +61,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     // Block garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
     let freeze = || {
-        let cut = volume.while_sealed(|| volume.vfs.cuts.cut(top));
-        let cut = cut.map_err(|failure| BackupError::Failed(failure.to_string()))?;
+        let cut = volume.vfs.cuts.cut(top);
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
         Ok((cut.view, cut.time))
     };

@@ -3,12 +3,13 @@
 //! A writer that recovers such a file commits it again. A follower must not change rows, so it reads
 //! the patches in place.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::spool::{RecordSpool, Spooled};
 use crate::metadata::{Chain, MetadataError, Namespace};
+use crate::store::StagedLeaves;
 use crate::types::{Cid, Ino};
 
 pub(crate) type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
@@ -75,6 +76,27 @@ impl PatchedFile {
 
     pub fn base(&self) -> Option<Cid> {
         self.chain.base
+    }
+
+    /// Returns the leaves that may differ from those of the base, or `all` leaves.
+    pub fn changed_leaves(&self, leaf_size: u64, all: bool) -> StagedLeaves {
+        let size = self.chain.size;
+        let patched = self.extents.iter().map(|(start, extent)| *start..extent.end);
+        // An empty range selects a leaf only if it lies inside it, as a partial leaf's end does.
+        let ends = [if all { 0 } else { self.kept }..self.kept, size..size];
+        let data: BTreeSet<u64> = patched
+            .chain(ends)
+            .flat_map(|bytes| bytes.start / leaf_size..bytes.end.div_ceil(leaf_size))
+            .collect();
+        let mut zeros = Vec::new();
+        let mut start = self.kept.div_ceil(leaf_size);
+        for end in data.range(start..).copied().chain([size / leaf_size]) {
+            if start < end {
+                zeros.push(start..end);
+            }
+            start = end + 1;
+        }
+        StagedLeaves { data: data.into_iter().collect(), zeros }
     }
 
     /// Copies the patched bytes of the range at `offset` over `buf`.
@@ -183,6 +205,20 @@ mod tests {
             file.overlay(0, &mut read[..middle]).unwrap();
             file.overlay(middle as u64, &mut read[middle..]).unwrap();
             assert_eq!(read, model, "seed {seed}");
+            let all = rng.bool();
+            let leaves = file.changed_leaves(8, all);
+            for index in 0..size.div_ceil(8) + 2 {
+                let leaf = model.chunks(8).nth(index as usize);
+                let is_zeros = leaves.zeros.iter().any(|run| run.contains(&index));
+                let is_right = match (leaves.data.contains(&index), is_zeros) {
+                    (true, _) => leaf.is_some() && !is_zeros,
+                    (false, true) => leaf == Some(&[0; 8][..]),
+                    (false, false) => {
+                        leaf.is_none() || (!all && leaf == base.chunks(8).nth(index as usize))
+                    }
+                };
+                assert!(is_right, "seed {seed}, leaf {index}");
+            }
             let longer = Chain { patches: patches + 1, ..chain };
             assert!(PatchedFile::new(longer, false, 0, &spool).missing_since.is_some());
         }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::locks::FileLocks;
-use crate::metadata::{Chains, InodeRecord, MetadataError, Tree};
+use crate::metadata::{InodeRecord, MetadataError, Tree};
 use crate::replication::{PatchedFile, PatchedFiles, ReplicationError, TreeReader};
 use crate::types::Ino;
 use crate::types::macros::component;
@@ -56,7 +56,6 @@ component! {
         /// `None` on a writer.
         following: Option<Following> =
             shared.replicator.registry().is_following().then(Following::default),
-        chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
@@ -107,13 +106,9 @@ impl FollowedTree {
         Ok(())
     }
 
-    /// Returns the number of a follower's files whose newest data has no CID yet.
-    pub fn unsealed_files(&self) -> usize {
-        let is_unsealed = |(ino, file): &(&Ino, &Arc<PatchedFile>)| {
-            !file.is_sealed && self.chains.get(**ino).is_some()
-        };
-        let count = |of: &Following| of.files.read().iter().filter(is_unsealed).count();
-        self.following.as_ref().map_or(0, count)
+    /// Returns all of a follower's files whose data must be read from their patches.
+    pub fn patched_files(&self) -> PatchedFiles {
+        self.following.as_ref().map(|following| following.files.read().clone()).unwrap_or_default()
     }
 
     /// Adds the changes that are only in the journal to a record.

@@ -12,6 +12,7 @@
 pub(super) mod bursts;
 pub(super) mod capture;
 pub(super) mod delta;
+mod followed;
 pub(super) mod restore_point;
 pub(super) mod seal;
 mod state;

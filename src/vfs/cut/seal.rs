@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::capture::{Capture, CapturedFile, Captures, FrozenData};
 use super::delta::Deltas;
+use super::followed::FollowerCuts;
 use super::{Cut, record_below, roots_of};
 use crate::content::{Changed, Link};
 use crate::metadata::{Catalog, ContentCommit, Database, InodeRecord, TreeView, Views};
@@ -60,6 +61,8 @@ component! {
         builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
         committer: Arc<Committer> = Arc::clone(&write.committer),
         deltas: Arc<Deltas> = Arc::clone(deltas),
+        follower: Option<Arc<FollowerCuts>> =
+            base.following.is_following().then(|| FollowerCuts::new(shared, base, write)),
     }
 }
 
@@ -165,6 +168,9 @@ impl Cuts {
 
     /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].
     pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>> {
+        if let Some(follower) = self.follower.as_ref().filter(|_| !top.is_in_restore_points()) {
+            return follower.cut(top);
+        }
         self.stranded.refuse_held(None)?;
         let hold = self.store.hold();
         let capture = Capture::new(&self.captures);

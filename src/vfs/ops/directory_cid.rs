@@ -119,6 +119,13 @@ impl CidCalculator {
             {
                 return Ok(Step::wait(cids.committer.begin_commit(&node)));
             }
+            if cids.following.patched(ino).is_some_and(|file| !file.is_sealed) {
+                let text = "the writer has not computed the CID of a changed file yet; try again";
+                return Err(VfsError::Latched(
+                    crate::vfs::error::Errno(libc::EAGAIN),
+                    text.to_owned(),
+                ));
+            }
             let view = cids.views.now()?;
             let record = view.find_inode(ino)?.map_or_else(|| cids.inodes.record(ino), Ok)?;
             let link = cids.leaf_link(&view, ino, &record)?;
@@ -183,10 +190,6 @@ impl CidCalculator {
         ino: Ino,
         record: &InodeRecord,
     ) -> Result<Option<Link>> {
-        if self.following.patched(ino).is_some_and(|file| !file.is_sealed) {
-            let text = "the writer has not computed the CID of a changed file yet; try again";
-            return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
-        }
         let state = || Origin::state_of(record.content.as_ref());
         if let Some(link) = self.imported_link(view, ino, record, state)? {
             return Ok(Some(link));

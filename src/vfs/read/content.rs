@@ -14,7 +14,7 @@ use crate::content::{
     ContentError, LeafSpan, Link, Node as DagNode, Run, Zeros, parse_node, runs, seek,
 };
 use crate::metadata::InodeRecord;
-use crate::replication::{ReplicationError, Replicator, Wanted, Whereabouts};
+use crate::replication::{PatchedFile, ReplicationError, Replicator, Wanted, Whereabouts};
 use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError};
 use crate::types::macros::component;
 use crate::types::{Cid, Ino, cid};
@@ -27,7 +27,7 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
 /// How long a read waits for patches that are on no backend yet.
-const PATCH_WAIT: Duration = Duration::from_mins(1);
+pub(crate) const PATCH_WAIT: Duration = Duration::from_mins(1);
 /// Open files with at most this many leaves cache their leaf list (80 bytes per leaf: 5 MiB for 64
 /// GiB).
 const MAX_LISTED_LEAVES: u64 = 65_536;
@@ -405,6 +405,16 @@ impl ContentReader {
                 Some(_) => self.locks.await_commit(updated)?,
             }
         };
+        self.read_patched_file(&file, offset, buf).map(Some)
+    }
+
+    /// Reads one state of a follower's file, whose patches must all have arrived.
+    pub fn read_patched_file(
+        &self,
+        file: &PatchedFile,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<usize> {
         let len = file.chain.size.saturating_sub(offset).min(buf.len() as u64) as usize;
         let buf = &mut buf[..len];
         let kept = file.kept.saturating_sub(offset).min(len as u64);
@@ -415,7 +425,7 @@ impl ContentReader {
             self.read_content(&base, None, offset, &mut buf[..kept as usize])?;
         }
         file.overlay(offset, buf).map_err(ReplicationError::from)?;
-        Ok(Some(len))
+        Ok(len)
     }
 
     pub fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {

@@ -13,8 +13,8 @@ use crate::replication::{
     BackendList, Head, Poll, ReplicationError, Scope, Survey, Tombstone, TreeReader, Watermark,
 };
 use crate::runtime::{Worker, in_parallel};
-use crate::types::error::{Result, busy, failed};
-use crate::types::{BackendId, counted};
+use crate::types::BackendId;
+use crate::types::error::{Result, failed};
 use crate::volume::handle::Volume;
 use crate::volume::startup::{Intent, SURVEY_DEADLINE};
 
@@ -80,25 +80,6 @@ impl Volume {
             self.leave_removed(&id, &tombstone)?;
         }
         updated.map_err(failed)
-    }
-
-    /// Fails if some of a follower's files have data that their CIDs do not cover yet.
-    pub(crate) fn require_sealed(&self) -> Result<()> {
-        let files = self.vfs.base.following.unsealed_files() as u64;
-        if files == 0 {
-            return Ok(());
-        }
-        Err(busy(format!(
-            "the writer has not yet published the latest content of {}\nhint: run this command on \
-             the writer, or try again after its next checkpoint",
-            counted(files, "file", "files")
-        )))
-    }
-
-    /// Calls `view` while no update changes the tree, if [`Volume::require_sealed`] holds.
-    pub(crate) fn while_sealed<T>(&self, view: impl FnOnce() -> T) -> Result<T> {
-        let _paused = self.follower.as_ref().map(|_| self.updating.write());
-        self.require_sealed().map(|()| view())
     }
 
     /// Applies the policies and backends of a new checkpoint.

@@ -148,6 +148,47 @@ fn follower_never_shows_a_later_change_without_an_earlier_one() {
 }
 
 #[test]
+fn backup_and_export_have_the_synced_data_of_open_files() {
+    const MIB: u64 = 1 << 20;
+    let Some(world) = World::mountable("followers::backup") else { return };
+    let (volume, mount) = writer(&world);
+    let mut random = Random::new(seed());
+    fs::create_dir(mount.path("dir")).unwrap();
+    write_synced(&mount.path("dir/old"), random.bytes(3 << 20)).unwrap();
+    volume.cairn(&["sync"]).ok();
+    let (follower, copy) = follow(&world, &world.backend_url("b"), &[]);
+    let files = [
+        File::options().write(true).open(mount.path("dir/old")).unwrap(),
+        File::create(mount.path("dir/new")).unwrap(),
+    ];
+    for (round, size) in [3 * MIB, 2 * MIB, MIB + 7, 9 * MIB + 1, 200].into_iter().enumerate() {
+        for file in &files {
+            file.set_len(size).unwrap();
+            file.write_all_at(&random.bytes(100), random.below(size as usize - 100) as u64)
+                .unwrap();
+            file.sync_all().unwrap();
+        }
+        let name = format!("round-{round}");
+        assert_follows(&mount, &copy, &name);
+        let target = world.text("target");
+        follower.cairn(&["backup", "create", &copy.text("dir"), "--to", &target]).ok();
+        world.cairn(&["backup", "restore", "--from", &target, "--to", &world.text(&name)]).ok();
+        for file in ["old", "new"] {
+            let restored = fs::read(world.path(&name).join(file)).unwrap();
+            assert!(restored == fs::read(mount.path("dir").join(file)).unwrap(), "{name}: {file}");
+        }
+        let export = |from: &Mount<'_>, car: &str| {
+            let car = world.text(&format!("{name}-{car}"));
+            world.cairn(&["--json", "export", &from.text("dir"), "-o", &car]).ok().json()["cid"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        };
+        assert_eq!(export(&copy, "follower.car"), export(&mount, "writer.car"), "{name}");
+    }
+}
+
+#[test]
 fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
     let Some(world) = World::mountable("followers::cache") else { return };
     let (volume, mount) = writer(&world);
@@ -195,7 +236,7 @@ fn follower_only_reads_from_s3_and_reports_its_lag() {
     assert!(follower.cairn(&["status"]).ok().stdout.contains("behind the writer"));
     follower.cairn(&["snapshot", "create", "no"]).fails(1, &["on a follower"]);
     let export = ["export", &copy.text("tree"), "-o", &world.text("tree.car")];
-    wait_until("every file has a CID", || follower.cairn(&export).code == 0);
+    follower.cairn(&export).ok();
     assert!(
         proxy.methods().keys().all(|method| method == "GET" || method == "HEAD"),
         "{:?}",

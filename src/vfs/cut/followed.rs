@@ -1,0 +1,118 @@
+//! Takes cuts on a follower, where the newest data of a file is in the writer's journal patches.
+//!
+//! The patched leaves are hashed into the local cache. No row changes, and nothing is uploaded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::{Cut, record_below};
+use crate::content::Changed;
+use crate::metadata::{Catalog, ContentCommit, InodeRecord, Views};
+use crate::replication::PatchedFile;
+use crate::runtime::Clock;
+use crate::store::LocalStore;
+use crate::types::Ino;
+use crate::types::macros::component;
+use crate::vfs::base::Base;
+use crate::vfs::base::following::FollowedTree;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::error::{Errno, Result, VfsError};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::{ContentReader, PATCH_WAIT};
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
+
+component! {
+    /// Takes cuts between two updates of a follower's tree.
+    pub(crate) struct FollowerCuts(shared: &Shared, base: &Base, write: &WritePath) {
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        views: Arc<Views> = Arc::clone(&shared.namespace.views),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        following: Arc<FollowedTree> = Arc::clone(&base.following),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        locks: Arc<FileLocks> = Arc::clone(&base.locks),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
+    }
+}
+
+impl FollowerCuts {
+    /// Takes a cut of `top` and everything below it, once the patches of its files have arrived.
+    pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
+        let hold = self.store.hold();
+        let start = Instant::now();
+        let (view, files) = loop {
+            let updated = self.locks.watch_commits();
+            let stable = self.following.stable_view();
+            let view = self.views.now()?;
+            let patched = self.following.patched_files();
+            drop(stable);
+            let mut files = Vec::new();
+            for (ino, file) in patched {
+                files.extend(record_below(&view, ino, top)?.map(|row| (ino, row, file)));
+            }
+            let Some((ino, ..)) = files.iter().find(|(.., file)| file.missing_since.is_some())
+            else {
+                break (view, files);
+            };
+            if start.elapsed() >= PATCH_WAIT {
+                let path = self.inodes.event_subject(*ino);
+                let text = format!(
+                    "the latest changes to {path} are on no backend that this machine reaches"
+                );
+                return Err(VfsError::Latched(Errno(libc::EAGAIN), text));
+            }
+            self.locks.await_commit(updated)?;
+        };
+        let time = self.clock.now();
+        let mut sealed = Vec::new();
+        for (ino, row, file) in files {
+            let commit = self.seal(ino, &row, &file).map_err(|error| {
+                let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
+                VfsError::Latched(error.errno(), text)
+            })?;
+            // A file that the writer has sealed lacks only its blocks, which may never be uploaded.
+            if !file.chain.is_sealed(&row) {
+                sealed.push(commit);
+            }
+        }
+        Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
+    }
+
+    fn seal(&self, ino: Ino, row: &InodeRecord, file: &PatchedFile) -> Result<ContentCommit> {
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        let size = file.chain.size;
+        // The leaves of another profile cannot be reused.
+        let base = file.base().map_or(Ok(None), |root| self.catalog.content(&root))?;
+        let base = base.filter(|base| base.profile.is_empty());
+        let staged = file.changed_leaves(leaf_size, base.is_none());
+        let mut changes = Changed { leaves: BTreeMap::new(), zeros: staged.zeros };
+        for index in staged.data {
+            let offset = index * leaf_size;
+            let mut bytes = vec![0; leaf_size.min(size - offset) as usize];
+            self.reader.read_patched_file(file, offset, &mut bytes)?;
+            changes.leaves.insert(index, self.builder.store_leaf(bytes)?);
+        }
+        let record = InodeRecord {
+            content: file.base().filter(|_| base.is_some()),
+            profile: String::new(),
+            holes: base.map_or(0, |base| base.holes),
+            mtime: file.chain.mtime,
+            ..row.clone()
+        };
+        let rebuild = Rebuild {
+            ino,
+            record: &record,
+            original_size: file.base_size,
+            size,
+            changes: &changes,
+        };
+        // The content is never recorded, so it needs no policy.
+        self.builder.store_nodes(&rebuild, Vec::new())
+    }
+}
