@@ -488,8 +488,13 @@ impl Fetcher {
                 outcome.answer = Ok(data);
             }
             let may_arrive = whereabouts.is_uploading() && *urgent.borrow();
-            if outcome.answer.is_ok() || !may_arrive || start.elapsed() >= UPLOAD_WAIT {
+            if outcome.answer.is_ok() || !may_arrive {
                 return outcome;
+            }
+            if start.elapsed() >= UPLOAD_WAIT {
+                let cause = "the writer has not finished uploading its file; try again later";
+                let answer = outcome.answer.map_err(|tried| format!("{cause} ({tried})"));
+                return ReadOutcome { answer, ..outcome };
             }
             tokio::time::sleep(pause.advance()).await;
         }
