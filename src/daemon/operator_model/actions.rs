@@ -499,3 +499,13 @@ fn settle(volume: &Volume) {
         tracing::debug!(%error, "the checkpoint is not on the backends");
     }
 }
+
+#[test]
+fn model_finds_patches_in_an_encrypted_journal() {
+    let mut model = Model::new(1, true);
+    // A write is committed instead while the journal is not ready.
+    assert!((0..20).any(|_| {
+        model.write(0);
+        model.site.has(model.written, site::Form::Patch)
+    }));
+}

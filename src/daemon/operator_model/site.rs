@@ -159,7 +159,11 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
     };
     match form {
         Form::Block => has_block(),
-        Form::Patch => files_below(&dir.join("journal")).into_iter().any(has_patch),
+        Form::Patch => {
+            // The cipher decrypts nothing until a call has loaded the backend's keys.
+            bridge.block_on(backend.journal().unwrap().list_segments()).unwrap();
+            files_below(&dir.join("journal")).into_iter().any(has_patch)
+        }
     }
 }
 
