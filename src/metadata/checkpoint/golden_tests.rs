@@ -342,6 +342,48 @@ fn deltas_merge_to_latest_row_versions() {
 }
 
 #[test]
+fn merged_delta_has_each_latest_row_once_and_all_events_in_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let create = |sequence: u64| {
+        DeltaWriter::create(dir.path().join(sequence.to_string()), sequence).unwrap()
+    };
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut events = Vec::new();
+    let mut latest = BTreeMap::new();
+    // Enough rows for a content's copies to straddle batches.
+    let mut next_rows = || {
+        let mut rows = Vec::new();
+        for n in 0..3000 {
+            let copies =
+                ["a", "b", "c"].map(|id| copy(id, CopyState::Claimed, VerifyMethod::Audit));
+            let row = match rng.u8(..4) {
+                0 => event(events.len() as u64 + 1),
+                1 => xattr(n.to_string().as_bytes(), rng.bool().then_some(&[rng.u8(..)][..])),
+                _ => content(n, PinState::AtTarget, copies[..rng.usize(..4)].to_vec()),
+            };
+            match super::apply::key_of(&row) {
+                Some(key) => drop(latest.insert(key, row.clone())),
+                None => events.push(row.clone()),
+            }
+            rows.push(row);
+        }
+        rows
+    };
+    let mut merged = MergedDeltas::default();
+    for sequence in 0..4 {
+        let mut writer = create(sequence);
+        next_rows().iter().try_for_each(|row| writer.push(row)).unwrap();
+        merged.add(&writer.finish().unwrap().path).unwrap();
+    }
+    let mut writer = create(4);
+    merged.write_with(&mut writer, |push| next_rows().into_iter().try_for_each(push)).unwrap();
+    let mut read = read_delta(&writer.finish().unwrap().path).unwrap();
+    // Events have no key, so the stable sort puts them first in file order.
+    read.sort_by_cached_key(super::apply::key_of);
+    assert!(read.into_iter().eq(events.into_iter().chain(latest.into_values())));
+}
+
+#[test]
 fn encoding_is_deterministic() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [first, second] = dirs.each_ref().map(|dir| write(dir.path()));

@@ -1,31 +1,35 @@
 //! Carries the rows of earlier deltas into the one that replaces them.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::apply::key_of;
 use super::change::Change;
-use super::read::read_delta;
+use super::read::visit_delta;
+use super::tables::Table;
 use super::write::DeltaWriter;
 use crate::metadata::error::Result;
 
 /// The latest rows of consecutive deltas, including deletions, and all their events.
+///
+/// Only keys are held in memory. The rows are read again when they are written.
 #[derive(Default)]
 pub(crate) struct MergedDeltas {
-    events: Vec<Change>,
-    rows: BTreeMap<Vec<u8>, Change>,
+    paths: Vec<PathBuf>,
+    /// How often each key occurs in the deltas. Its last row is the latest.
+    occurrences: BTreeMap<Box<[u8]>, u32>,
 }
 
 impl MergedDeltas {
     /// Adds a delta that is newer than those added before.
     pub fn add(&mut self, path: &Path) -> Result<()> {
-        for change in read_delta(path)? {
-            match key_of(&change) {
-                Some(key) => drop(self.rows.insert(key, change)),
-                None => self.events.push(change),
+        self.paths.push(path.to_owned());
+        visit_delta(path, &Table::ALL, &mut |change| {
+            if let Some(key) = key_of(&change) {
+                *self.occurrences.entry(key.into()).or_default() += 1;
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Writes these rows, and the newer ones that `newer` visits, each once and events in order.
@@ -34,16 +38,25 @@ impl MergedDeltas {
         writer: &mut DeltaWriter,
         newer: impl FnOnce(&mut dyn FnMut(Change) -> Result<()>) -> Result<T>,
     ) -> Result<T> {
-        self.events.iter().try_for_each(|event| writer.push(event))?;
+        for path in &self.paths {
+            visit_delta(path, &[Table::Events], &mut |event| writer.push(&event))?;
+        }
         let result = newer(&mut |change| {
-            if !self.rows.is_empty()
+            if !self.occurrences.is_empty()
                 && let Some(key) = key_of(&change)
             {
-                self.rows.remove(&key);
+                self.occurrences.remove(&*key);
             }
             writer.push(&change)
         })?;
-        self.rows.values().try_for_each(|row| writer.push(row))?;
+        for path in &self.paths {
+            visit_delta(path, &Table::ALL, &mut |change| {
+                let left = key_of(&change).and_then(|key| self.occurrences.get_mut(&*key));
+                let Some(left) = left else { return Ok(()) };
+                *left -= 1;
+                if *left == 0 { writer.push(&change) } else { Ok(()) }
+            })?;
+        }
         Ok(result)
     }
 }

@@ -156,9 +156,24 @@ pub(crate) fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
 }
 
 fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
+    let mut changes = Vec::new();
+    visit_delta(path, tables, &mut |change| {
+        changes.push(change);
+        Ok(())
+    })?;
+    Ok(changes)
+}
+
+/// Visits a delta's rows of `tables` in file order, with one batch in memory.
+pub(super) fn visit_delta(
+    path: &Path,
+    tables: &[Table],
+    visit: &mut dyn FnMut(Change) -> Result<()>,
+) -> Result<()> {
     let wants =
         |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
-    let mut changes: Vec<Change> = Vec::new();
+    // A row is held back until the next begins, because a content's copies follow it.
+    let mut last = None;
     for batch in open(path, &|column| Table::from_name(column).is_none_or(wants), BATCH_ROWS)? {
         let batch = batch.map_err(|e| damaged(path, e))?;
         let text =
@@ -182,7 +197,7 @@ fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
                 .ok_or_else(|| damaged(path, "a column is missing"))?;
             if table == Table::Copies {
                 let (root, copy) = copy_of(row)?;
-                match changes.last_mut() {
+                match &mut last {
                     Some(Change::Content(of, Some(record))) if *of == root => {
                         record.copies.push(copy);
                     }
@@ -190,10 +205,13 @@ fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
                 }
                 continue;
             }
-            changes.push(change_of(table, ops.value(index) == "put", row)?);
+            if let Some(complete) = last.replace(change_of(table, ops.value(index) == "put", row)?)
+            {
+                visit(complete)?;
+            }
         }
     }
-    Ok(changes)
+    last.map_or(Ok(()), visit)
 }
 
 /// Streams the events of a base and its deltas, in order.

@@ -9,7 +9,7 @@ use crate::replication::error::ReplicationError;
 
 /// The number of earlier deltas from which they are merged into the next one.
 const MIN_DELTAS: usize = 7;
-/// The rows of the earlier deltas are held in memory.
+/// The keys of the earlier deltas are held in memory.
 const MAX_ROWS: u64 = 65_536;
 
 /// The deltas of a manifest, as the next checkpoint takes them over.

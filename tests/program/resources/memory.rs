@@ -88,6 +88,25 @@ fn many_files_stay_within_memory_budget() {
 }
 
 #[test]
+fn merging_large_deltas_stays_within_budget() {
+    let Some(world) = World::mountable("memory::merge") else { return };
+    // Without a backend, no journal adds checkpoints between these.
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    with_budget(&volume);
+    let mount = volume.mount();
+    volume.cairn(&["checkpoint", "--base", "--now"]).ok();
+    for round in 0..8 {
+        for number in 0..3000 {
+            let link = mount.path(&format!("{round}-{number}"));
+            std::os::unix::fs::symlink("t".repeat(3000), link).unwrap();
+        }
+        volume.cairn(&["checkpoint", "--now"]).ok();
+    }
+    assert_within(&volume, "merged");
+    mount.umount().ok();
+}
+
+#[test]
 fn large_files_stay_within_budget_for_all_profiles() {
     let Some(world) = World::mountable("memory::large") else { return };
     for profile in ["unixfs-v1-2025", "unixfs-v0-2015"] {
