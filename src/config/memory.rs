@@ -7,7 +7,7 @@
 //! | part | share of the budget | how the limit is enforced |
 //! |---|---|---|
 //! | dirty | 1/8, `mount.dirty_bytes` | files being written spill to disk; hashed leaves are read again for upload |
-//! | commits | 1/16 | smaller batches |
+//! | commits | 1/16 | smaller batches, and a shorter queue |
 //! | requests | 3/64 | 1 MiB per thread; 8 streamed leaves; blocked writes spill beyond 1/3 |
 //! | rows | 1/16 | eviction of cached inode rows and directory CIDs |
 //! | `node_cache` | 1/16, `store.node_cache_bytes` | cache eviction |
@@ -18,12 +18,19 @@
 //! | ahead | 3/32 | fewer prefetched blocks, but at least one; the other downloads from a backend wait at the same limit |
 //! | checkpoint | 1/32 | one 2 MiB row group per table |
 //! | program | 3/32 | covers code, stacks, length-bounded queues and allocator overhead |
+//!
+//! The program does not shrink with the budget. Below the default budget, it takes what its share
+//! lacks from the parts that fall back to disk: dirty data, the memtables and the caches.
 
 use super::sections::Config;
 use crate::types::ByteSize;
 
 /// The smallest budget that gives every part enough memory to work.
 const MIN_BUDGET: u64 = 128 << 20;
+/// What the program needs under any budget. Most of it is resident code.
+const MIN_PROGRAM_BYTES: u64 = 48 << 20;
+/// The shares of the parts that fall back to disk, in 64ths of the budget.
+const DISK_BACKED_SHARES: u64 = 35;
 /// Maximum live memtables: one active, three awaiting flush, and one pinned by a snapshot.
 const MEMTABLES: u64 = 5;
 /// Size of an entry in the set of verified locations.
@@ -66,8 +73,8 @@ pub struct MemoryPlan {
 
 /// Returns the limit for a configurable part. A value up to the default is capped at `share`. A
 /// larger one is used as given and must fit in the budget.
-fn part(set: ByteSize, default: u64, share: u64) -> u64 {
-    if set.0 > default { set.0 } else { set.0.min(share) }
+fn part(set: ByteSize, default: ByteSize, share: u64) -> u64 {
+    if set.0 > default.0 { set.0 } else { set.0.min(share) }
 }
 
 impl MemoryPlan {
@@ -80,28 +87,8 @@ impl MemoryPlan {
         if budget < MIN_BUDGET {
             return Err(format!("mount.memory_bytes is below {}", ByteSize(MIN_BUDGET)));
         }
-        let (of_32, default) = (|parts: u64| budget / 32 * parts, Config::default());
-        let dirty = part(config.mount.dirty_bytes, default.mount.dirty_bytes.0, of_32(4));
-        let engine_cache =
-            part(config.store.engine_cache_bytes, default.store.engine_cache_bytes.0, of_32(4));
-        let node_cache =
-            part(config.store.node_cache_bytes, default.store.node_cache_bytes.0, of_32(2));
-        let plan = Self {
-            budget,
-            dirty,
-            commits: of_32(2),
-            requests: of_32(3) / 2,
-            rows: of_32(2),
-            node_cache,
-            verified: of_32(1) / 2,
-            engine_cache,
-            engine_writes: of_32(5),
-            sending: of_32(4),
-            ahead: of_32(3),
-            checkpoint: of_32(1),
-            program: of_32(3),
-        };
-        let sum: u64 = plan.parts().iter().map(|(_, bytes)| bytes).sum();
+        let unreduced = Self::divide(config, budget);
+        let sum = unreduced.total();
         if sum > budget {
             return Err(format!(
                 "mount.dirty_bytes, store.engine_cache_bytes and store.node_cache_bytes do not \
@@ -110,7 +97,43 @@ impl MemoryPlan {
                 ByteSize(budget)
             ));
         }
+        let shortfall = MIN_PROGRAM_BYTES.saturating_sub(unreduced.program);
+        let mut plan = Self::divide(config, budget - (shortfall * 64).div_ceil(DISK_BACKED_SHARES));
+        plan.program += sum - plan.total();
         Ok(plan)
+    }
+
+    /// Gives the parts that fall back to disk their share of `reduced`, and the others their share
+    /// of the whole budget.
+    fn divide(config: &Config, reduced: u64) -> Self {
+        let Config { mount, store, .. } = config;
+        let budget = mount.memory_bytes.0;
+        let default = Config::default();
+        let of_budget = |shares: u64| budget / 64 * shares;
+        let of_reduced = |shares: u64| reduced / 64 * shares;
+        Self {
+            budget,
+            dirty: part(mount.dirty_bytes, default.mount.dirty_bytes, of_reduced(8)),
+            commits: of_budget(4),
+            requests: of_budget(3),
+            rows: of_reduced(4),
+            node_cache: part(store.node_cache_bytes, default.store.node_cache_bytes, of_reduced(4)),
+            verified: of_reduced(1),
+            engine_cache: part(
+                store.engine_cache_bytes,
+                default.store.engine_cache_bytes,
+                of_reduced(8),
+            ),
+            engine_writes: of_reduced(10),
+            sending: of_budget(8),
+            ahead: of_budget(6),
+            checkpoint: of_budget(2),
+            program: of_budget(6),
+        }
+    }
+
+    fn total(&self) -> u64 {
+        self.parts().iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns the name and limit of each part.
@@ -191,6 +214,15 @@ mod tests {
         let default = MemoryPlan::of(&Config::default()).unwrap();
         assert_eq!((default.dirty, default.engine_cache), (64 << 20, 64 << 20));
         assert_eq!((default.node_cache, default.budget), (32 << 20, 512 << 20));
+    }
+
+    #[test]
+    fn small_budgets_leave_room_for_the_program() {
+        let dirty = Config::default().mount.dirty_bytes.0;
+        for mib in 128..=512 {
+            let plan = plan(mib << 20, dirty).unwrap();
+            assert_eq!((plan.program >> 20, plan.total()), (48, mib << 20));
+        }
     }
 
     #[test]
