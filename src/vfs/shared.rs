@@ -46,6 +46,7 @@ impl Shared {
             zeros: Arc::new(Zeros::new(&parts.options.profile)),
             inode_cache: Arc::new(InodeCache::new(parts.options.cached_rows)),
             directory_cids: Arc::new(DirectoryCidCache::new(parts.options.cached_directories)),
+            commit_queue: Arc::new(CommitQueue::new(parts.options.commit_bytes)),
             options: Arc::new(parts.options),
             namespace: parts.namespace,
             store: parts.store,
@@ -58,7 +59,6 @@ impl Shared {
             bursts: Arc::default(),
             stranded: Arc::default(),
             hash_queue: Arc::default(),
-            commit_queue: Arc::default(),
         }
     }
 }

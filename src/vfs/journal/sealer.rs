@@ -5,8 +5,8 @@
 //! is replicated, and the next checkpoint then makes its records obsolete.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crate::metadata::{Chain, Chains, RecordSource, Tree};
@@ -119,11 +119,13 @@ impl Sealer {
     fn record_in_background(&self) -> Result<()> {
         let mut nodes = self.nodes.all();
         nodes.retain(|node| node.queued.load(Ordering::Acquire) && !node.pending.is_journaled());
+        // The committer evicts a node only if nothing else holds it.
+        let nodes: Vec<_> = nodes.into_iter().map(|node| Arc::downgrade(&node)).collect();
+        let are_committed =
+            || nodes.iter().filter_map(Weak::upgrade).all(|node| node.pending.get().is_none());
         let mut ended = self.locks.watch_commits();
         self.commit_queue.expedite();
-        let committed = async {
-            ended.wait_for(|_| nodes.iter().all(|node| node.pending.get().is_none())).await.is_ok()
-        };
+        let committed = async { ended.wait_for(|_| are_committed()).await.is_ok() };
         if self.replicator.bridge().wait(TICK, committed).is_err() {
             tracing::debug!("some closed files are left to the next journal record");
         }

@@ -26,10 +26,13 @@ const BATCH_FILES: usize = 256;
 const LARGE_BYTES: u64 = 16 << 20;
 /// Number of commit threads.
 const THREADS: usize = 2;
-/// Commit-queue length at which writers block (backpressure).
-const BACKPRESSURE_FILES: usize = 8192;
-/// At this queue length, commit immediately instead of waiting for a larger batch.
-const NO_DELAY_FILES: usize = BACKPRESSURE_FILES - 4 * BATCH_FILES;
+/// Bounds on the queue length at which writers block (backpressure).
+const MIN_CAPACITY: usize = 2048;
+const MAX_CAPACITY: usize = 8192;
+/// Bytes of the budget for commits per queued file, whose node takes about a third of that.
+const BUDGET_PER_FILE: u64 = 4096;
+/// With this few free places, commit immediately instead of waiting for a larger batch.
+const HEADROOM_FILES: usize = 4 * BATCH_FILES;
 const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
 
 /// The result of a commit, as sent to its waiters.
@@ -46,6 +49,7 @@ pub(crate) struct CommitRequest {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<CommitRequest>,
+    capacity: usize,
     delay: BatchDelay,
     /// Skips the batching delay because a caller is waiting or memory is short.
     urgent: bool,
@@ -56,13 +60,13 @@ struct Queue {
 impl Queue {
     /// Returns the remaining batching delay, or `None` if a batch is due.
     fn delay(&self) -> Option<Duration> {
-        let is_due = self.urgent || self.stopped || self.waiting.len() >= NO_DELAY_FILES;
+        let is_nearly_full = self.waiting.len() + HEADROOM_FILES >= self.capacity;
+        let is_due = self.urgent || self.stopped || is_nearly_full;
         self.delay.left(Instant::now()).filter(|_| !is_due)
     }
 }
 
 /// The queue of files to commit.
-#[derive(Default)]
 pub(crate) struct CommitQueue {
     queue: Mutex<Queue>,
     wake: Condvar,
@@ -71,6 +75,13 @@ pub(crate) struct CommitQueue {
 }
 
 impl CommitQueue {
+    pub fn new(commit_bytes: u64) -> Self {
+        let capacity =
+            ((commit_bytes / BUDGET_PER_FILE) as usize).clamp(MIN_CAPACITY, MAX_CAPACITY);
+        let queue = Mutex::new(Queue { capacity, ..Queue::default() });
+        Self { queue, wake: Condvar::new(), space_freed: Condvar::new() }
+    }
+
     /// Starts the commit threads. Each calls `run`, which drains the queue with [`Self::take`].
     pub fn start(&self, run: impl Fn() + Clone + Send + 'static) -> std::io::Result<()> {
         for _ in 0..THREADS {
@@ -126,7 +137,7 @@ impl CommitQueue {
         let mut queue = self.queue.lock();
         let until = Instant::now() + MAX_BACKPRESSURE_WAIT;
         // The queue is not drained until the threads have started.
-        while queue.waiting.len() >= BACKPRESSURE_FILES && queue.started && !queue.stopped {
+        while queue.waiting.len() >= queue.capacity && queue.started && !queue.stopped {
             if self.space_freed.wait_until(&mut queue, until).timed_out() {
                 return;
             }
