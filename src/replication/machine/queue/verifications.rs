@@ -1,6 +1,7 @@
 //! The bounded queue of replicas to verify, and the schedule of the daily samples.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::hash::BuildHasher;
 use std::time::Duration;
 
 use crate::replication::machine::time::apart;
@@ -33,7 +34,8 @@ impl SampleSchedule {
 #[derive(Debug, Default)]
 pub(crate) struct VerificationQueue {
     pub(crate) due: VecDeque<(BackendId, Cid)>,
-    known: HashSet<(BackendId, Cid)>,
+    /// Keyed hashes of `due`, to save memory. A collision leaves a replica to the next sweep.
+    known: HashSet<u64>,
     /// Whether a replica was dropped because the queue was full.
     pub(crate) overflowed: bool,
     /// Whether a search for dropped replicas is running. `after` is its cursor.
@@ -42,32 +44,67 @@ pub(crate) struct VerificationQueue {
 }
 
 impl VerificationQueue {
+    fn hash(&self, copy: &(BackendId, Cid)) -> u64 {
+        self.known.hasher().hash_one(copy)
+    }
+
     pub fn add(&mut self, id: &BackendId, root: &Cid) {
         let copy = (id.clone(), *root);
-        if self.known.contains(&copy) {
+        let hash = self.hash(&copy);
+        if self.known.contains(&hash) {
             return;
         }
         if self.due.len() >= MAX_QUEUED {
             self.overflowed = true;
             return;
         }
-        self.known.insert(copy.clone());
+        self.known.insert(hash);
         self.due.push_back(copy);
     }
 
     /// Returns an unprocessed replica to the front of the queue. Call in reverse order.
     pub(crate) fn put_back(&mut self, copy: (BackendId, Cid)) {
-        if self.known.insert(copy.clone()) {
-            self.due.push_front(copy);
+        if !self.known.insert(self.hash(&copy)) {
+            return;
         }
+        if self.due.len() >= MAX_QUEUED
+            && let Some(last) = self.due.pop_back()
+        {
+            self.known.remove(&self.hash(&last));
+            self.overflowed = true;
+        }
+        self.due.push_front(copy);
     }
 
     pub(crate) fn take(&mut self, most: usize) -> Vec<(BackendId, Cid)> {
         let count = self.due.len().min(most);
         let taken: Vec<_> = self.due.drain(..count).collect();
         for copy in &taken {
-            self.known.remove(copy);
+            self.known.remove(&self.hash(copy));
         }
         taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::cid;
+
+    #[test]
+    fn returned_replica_displaces_the_last_of_a_full_queue() {
+        let id = BackendId::local();
+        let root = |n: usize| cid::of_raw(&n.to_le_bytes());
+        let mut queue = VerificationQueue::default();
+        queue.add(&id, &root(0));
+        let first = queue.take(1).remove(0);
+        (1..=MAX_QUEUED).for_each(|n| queue.add(&id, &root(n)));
+        assert!(!queue.overflowed);
+        queue.put_back(first.clone());
+        assert!(queue.overflowed);
+        assert_eq!(queue.take(1), [first]);
+        assert_eq!(queue.due.len(), MAX_QUEUED - 1);
+        queue.add(&id, &root(MAX_QUEUED));
+        assert_eq!(queue.due.len(), MAX_QUEUED);
     }
 }
