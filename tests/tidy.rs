@@ -66,6 +66,8 @@ const ROOT: &[&str] = &[
 
 /// Files that may use `unsafe`, each with its reason.
 const UNSAFE: &[&str] = &[
+    // Calls malloc_trim(3), which neither rustix nor nix wraps.
+    "src/runtime/os/heap.rs",
     // Calls fcntl(2) for leases, which neither rustix nor nix wraps.
     "src/runtime/os/lease.rs",
     // Calls sync_file_range(2), which neither rustix nor nix wraps.

@@ -40,6 +40,7 @@ pub(crate) use self::os::atomic_replace::replace_file_with;
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub(crate) use self::os::direct_io::write_direct;
 pub use self::os::disk_space::Room;
+pub(crate) use self::os::heap::trim_heap;
 pub(crate) use self::os::lease::has_writer;
 pub(crate) use self::os::medium::{Medium, is_usb_disk};
 pub(crate) use self::os::missing::if_exists;

@@ -5,7 +5,7 @@
 . "$(dirname "$0")/sandbox.sh"
 
 # Without binfmt_misc, the binary cannot run itself again: to set these, or to go into the background.
-export GLIBC_TUNABLES='' MALLOC_ARENA_MAX=2 MALLOC_MMAP_THRESHOLD_=262144 MALLOC_TRIM_THRESHOLD_=1048576
+export MALLOC_ARENA_MAX=2 MALLOC_MMAP_THRESHOLD_=262144 MALLOC_TRIM_THRESHOLD_=1048576
 cairn() { qemu-aarch64 -L /usr/aarch64-linux-gnu "$scratch/built" "$@"; }
 
 # start VOLUME [OPTIONS]

@@ -9,10 +9,8 @@ use std::process::Command;
 use crate::cli::output::print_stderr;
 
 /// Limits the number of arenas, because each retains its peak allocation. Fixes the mmap threshold
-/// so that it cannot grow and large buffers are unmapped when freed. Raises the per-thread cache
-/// above the default of 7 chunks per size, at a cost of at most 2 MiB.
-const SETTINGS: [(&str, &str); 4] = [
-    ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=64"),
+/// so that it cannot grow and large buffers are unmapped when freed.
+const SETTINGS: [(&str, &str); 3] = [
     ("MALLOC_ARENA_MAX", "2"),
     ("MALLOC_MMAP_THRESHOLD_", "262144"),
     ("MALLOC_TRIM_THRESHOLD_", "1048576"),

@@ -1,10 +1,11 @@
-//! Operating system resources: file descriptor limits, disks and mounts, users and atomic file
-//! replacement.
+//! Operating system resources: file descriptor limits, the heap, disks and mounts, users and atomic
+//! file replacement.
 
 pub(super) mod atomic_replace;
 pub(super) mod descriptors;
 pub(super) mod direct_io;
 pub(super) mod disk_space;
+pub(super) mod heap;
 pub(super) mod lease;
 pub(super) mod medium;
 pub(super) mod missing;

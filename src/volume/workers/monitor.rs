@@ -17,9 +17,9 @@ use crate::replication::machine::DomainSet;
 use crate::replication::{
     Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, PolicyBook, Registry,
 };
-use crate::runtime::{Shutdown, SpaceReserve, Worker, buffers};
+use crate::runtime::{Shutdown, SpaceReserve, Worker, buffers, trim_heap};
 use crate::store::{LocalStore, space_reserve};
-use crate::telemetry::metrics;
+use crate::telemetry::{metrics, resident_bytes};
 use crate::types::{BackendId, ByteSize, Cid, counted};
 use crate::volume::backend::disks::DiskWatcher;
 use crate::volume::backend::spending;
@@ -148,6 +148,16 @@ fn capacity_condition(
     present.unwrap_or(if near_limit { AlarmCondition::NearLimit } else { AlarmCondition::Absent })
 }
 
+/// Frees idle buffers. Near the budget, also releases the heap's free pages, which cost a fault
+/// when they are used again.
+fn release_memory(budget: u64) {
+    buffers::trim();
+    let (resident, _) = resident_bytes();
+    if resident > budget / 4 * 3 {
+        trim_heap();
+    }
+}
+
 impl Monitor {
     /// Starts the monitor thread.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
@@ -173,10 +183,11 @@ impl Monitor {
         let shutdown: Shutdown = volume.shutdown.clone();
         let (mut detector, activity) =
             (IdleDetector::new(volume), volume.registry.activity().clone());
+        let budget = volume.memory.budget;
         Worker::new("cairn-watch").run(move || {
             while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { CHECK_INTERVAL }) {
                 detector.poll();
-                buffers::trim();
+                release_memory(budget);
                 if !activity.is_idle()
                     || monitor.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL)
                 {
