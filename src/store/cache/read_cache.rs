@@ -120,7 +120,8 @@ impl ReadCache {
 
     pub fn put(&self, cid: &Cid, data: &Bytes) {
         if Self::is_cacheable(data.len()) {
-            self.blocks.insert(*cid, data.clone());
+            // A slice would keep all of its download or pack in memory.
+            self.blocks.insert(*cid, Bytes::copy_from_slice(data));
         }
     }
 
@@ -130,5 +131,21 @@ impl ReadCache {
         if let Some(location) = location {
             self.verified.remove(&(location.segment, location.offset));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::cid;
+
+    #[test]
+    fn cached_block_does_not_retain_its_source_buffer() {
+        let cache = ReadCache::new(&StoreOptions::default());
+        let download = Bytes::from(vec![7; 1 << 20]);
+        let id = cid::of_raw(&download[..100]);
+        cache.put(&id, &download.slice(..100));
+        assert_eq!(cache.get(&id).unwrap(), download[..100]);
+        assert!(download.is_unique());
     }
 }
