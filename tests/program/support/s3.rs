@@ -30,7 +30,8 @@ pub enum S3Implementation {
 impl S3Implementation {
     /// The server for tests that need just one: the packaged one in the gate, if it is installed.
     pub fn primary() -> Self {
-        if !is_long_run() && Self::Minio.is_on_path() { Self::Minio } else { Self::VersityGw }
+        let prefers_compiled = is_long_run() && Self::VersityGw.is_on_path();
+        if !prefers_compiled && Self::Minio.is_on_path() { Self::Minio } else { Self::VersityGw }
     }
 
     /// The servers for tests of the S3 backend itself. The long run has the two compiled ones.
