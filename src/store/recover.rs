@@ -68,7 +68,10 @@ pub(super) fn recover(
         if disk.open(&path, OpenMode::Read).map_err(io)?.stat().map_err(io)?.len <= PREFIX_LEN {
             disk.remove(&path).map_err(io)?;
         } else {
-            tracing::warn!(pack = %id, "no block of this pack is indexed");
+            tracing::warn!(
+                pack = %id,
+                "a local pack is not in the index, as is normal after a crash; garbage collection removes it"
+            );
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::backends::Removable;
 use crate::metadata::{MetadataError, Stats};
 use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
-use crate::replication::machine::{DomainSet, Places};
+use crate::replication::machine::{BackendAccess, DomainSet, Places};
 use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
 use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted, grouped};
 use crate::volume::Volume;
@@ -194,7 +194,8 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| self.pause())
             .or_else(|| self.backend_problem())
             .or_else(|| self.unplugged())
-            .or_else(|| self.failures());
+            .or_else(|| self.failures())
+            .or_else(|| self.read_only());
         obstacle.unwrap_or_else(|| {
             if self.stats.queued > 0 && self.volume.is_served() {
                 let remedy = format!("Run {} to wait for them.", self.command("heal --wait"));
@@ -266,9 +267,13 @@ impl<'a> Diagnosis<'a> {
             | ConditionKind::LocalOnlyFiles
             | ConditionKind::LocalSyncs
             | ConditionKind::OpenFilesOverdue => {
-                let obstacle =
-                    self.outage().or_else(|| self.pause()).or_else(|| self.backend_problem());
-                cause(obstacle.or_else(|| self.unplugged())).unwrap_or_else(|| own(self.wait()))
+                let obstacle = self
+                    .outage()
+                    .or_else(|| self.pause())
+                    .or_else(|| self.backend_problem())
+                    .or_else(|| self.unplugged())
+                    .or_else(|| self.read_only());
+                cause(obstacle).unwrap_or_else(|| own(self.wait()))
             }
         }
     }
@@ -361,6 +366,18 @@ impl<'a> Diagnosis<'a> {
             }
         }
         Ok(None)
+    }
+
+    fn read_only(&self) -> Option<Finding> {
+        let Volume { registry, follower, .. } = self.volume;
+        let is_standalone = follower.is_none() && registry.peers().is_none();
+        let is_read_only = self.volume.is_served() && registry.access() == BackendAccess::Read;
+        (is_standalone && is_read_only).then(|| {
+            Finding::new(
+                "The volume is open read-only, so it uploads nothing.",
+                "Check the status of the writable mount. If there is none, mount this volume for writing.",
+            )
+        })
     }
 
     fn pause(&self) -> Option<Finding> {
