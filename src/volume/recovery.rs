@@ -25,6 +25,7 @@ use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
 use crate::backends::{Backend, BackendSpec, Topic, pinned_disk};
 use crate::config::{Config, LocalChange, LocalRole};
+use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
     BlockCheck, NamedFiles, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
@@ -49,6 +50,8 @@ const BLOCK_CHECK_FILES: u64 = 10_000;
 pub(crate) struct Recovery {
     pub recovered: Recovered,
     pub unreadable: Unreadable,
+    /// The number of files, without those that were deleted but still open.
+    pub files: u64,
     /// The total size of the files, with the changes that only the journal has.
     pub bytes: u64,
     /// The disk space that a local replica needs.
@@ -168,7 +171,11 @@ pub(crate) fn complete_folder(
     unfinished::end(dir)?;
     failpoint::reach("recover.identified");
     drop(lock);
-    let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
+    let options = StartOptions {
+        recovered: Some(Version::of(manifest)),
+        ..StartOptions::new(Intent::Inspect)
+    };
+    let volume = Volume::start(dir, &VolumeMode::default(), &options)?;
     // Sealing the replayed files fetches the rest of the leaves that they changed.
     let sealed = volume.vfs.commit_all();
     // Other file data is downloaded later, by the mount.
@@ -284,6 +291,7 @@ fn load(
     let Discovered { named, source, saved, .. } = found;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
+    let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
     let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
@@ -314,7 +322,8 @@ fn load(
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
     let recovery = Recovery {
-        bytes: size_with_journal(&namespace, recovered.manifest.bytes).map_err(failed)?,
+        files,
+        bytes: size_with_journal(&namespace, bytes).map_err(failed)?,
         stored_bytes: fit::stored_bytes(&namespace).map_err(failed)?,
         space_notice: None,
         recovered,
@@ -336,10 +345,24 @@ fn lacks_names(surveyed: &Surveyed) -> bool {
     surveyed.backend.notices().iter().any(|notice| notice.topic == Topic::UnreadableNames)
 }
 
+/// Returns the manifest's file count and size without the orphans, which the next session deletes.
+fn linked_totals(namespace: &Namespace, manifest: &Manifest) -> Result<(u64, u64), MetadataError> {
+    let mut files = manifest.files;
+    let mut bytes = manifest.bytes;
+    for ino in namespace.orphans()? {
+        let inode = namespace.inode(ino)?;
+        if inode.kind == FileKind::File && !ino.is_frozen() {
+            files = files.saturating_sub(1);
+            bytes = bytes.saturating_sub(inode.size);
+        }
+    }
+    Ok((files, bytes))
+}
+
 fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, MetadataError> {
     for (ino, chain) in namespace.chains.all() {
         match namespace.inode(ino) {
-            Ok(inode) if chain.version == Some(inode.version) => {
+            Ok(inode) if inode.nlink > 0 && chain.version == Some(inode.version) => {
                 bytes = bytes.saturating_sub(inode.size).saturating_add(chain.size);
             }
             Ok(_) | Err(MetadataError::NotFound) => {}

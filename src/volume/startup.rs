@@ -27,7 +27,7 @@ use crate::replication::voting::Election;
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
     Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Scope,
-    Session, Survey, Takeover, TreeReader, Unsent, alias_error, standing,
+    Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
@@ -94,6 +94,8 @@ pub(crate) struct StartOptions {
     pub intent: Intent,
     /// Replace the local tree with the other side of this conflict.
     pub switch_to: Option<String>,
+    /// Complete a recovery that has loaded this version.
+    pub recovered: Option<Version>,
     /// Receives warnings and progress for the user.
     pub notify: Arc<dyn Fn(&str) + Send + Sync>,
     pub node: Option<NodeOptions>,
@@ -103,7 +105,7 @@ impl StartOptions {
     /// Creates options that write notices to the log.
     pub fn new(intent: Intent) -> Self {
         let notify = Arc::new(|notice: &str| tracing::warn!("{notice}"));
-        Self { intent, switch_to: None, notify, node: None }
+        Self { intent, switch_to: None, recovered: None, notify, node: None }
     }
 
     pub fn uses_spare_indexes(&self) -> bool {
@@ -329,6 +331,7 @@ impl Startup<'_> {
             recheck,
             floor: 0,
             has_unread_journal: false,
+            recovered: self.options.recovered.clone(),
             events: Events::default(),
         })
     }

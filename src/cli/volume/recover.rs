@@ -94,8 +94,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     }
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
-    let readable =
-        recovered.manifest.files.saturating_sub(unreadable.files + recovery.removed_files);
+    let readable = recovery.files.saturating_sub(unreadable.files + recovery.removed_files);
     let display_dir = dir.display().to_string();
     let restored = request.at.as_deref().map(|at| go_back(&dir, at, output)).transpose()?;
     let fetched = request
@@ -109,7 +108,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
             checkpoint: recovered.manifest.sequence,
             cid: recovered.cid.to_string(),
             rows: recovered.rows,
-            files: recovered.manifest.files,
+            files: recovery.files,
             bytes: recovery.bytes,
             skipped: &recovered.skipped,
             rolled_back: FileSample { files: earlier.count, paths: &earlier.paths },
@@ -280,7 +279,7 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
             Suggestion::cairn("status").on(dir)
         ));
     }
-    let total = grouped(recovered.manifest.files);
+    let total = grouped(recovery.files);
     print_stderr(format_args!("cairn: readable files: {} of {total}", grouped(readable)));
 }
 

@@ -58,6 +58,8 @@ pub(crate) struct Session {
     pub floor: u64,
     /// A crash left journaled files, and the journal of some backend could not be read.
     pub has_unread_journal: bool,
+    /// The version that was loaded, if this session only completes a recovery.
+    pub recovered: Option<Version>,
     pub events: Events,
 }
 
@@ -184,6 +186,7 @@ impl Checkpointer {
             recheck: Duration::from_mins(5),
             floor: 0,
             has_unread_journal: false,
+            recovered: None,
             events: Events::default(),
         };
         Self::start_session(
@@ -410,8 +413,6 @@ impl Checkpointer {
     pub(crate) fn checkpoint_as(&self, version: Version) -> Result<()> {
         self.write_local()?;
         self.namespace.notes.write(&Note::LastChange, &Some(&version))?;
-        // While the tree had these changes, a later head of the same history looked diverged.
-        self.conflicts.forget_descendants(&version)?;
         self.state.lock().history.last_change = Some(version);
         Ok(())
     }

@@ -168,11 +168,6 @@ impl Conflicts {
         self.remove_where(|conflict| history.contains(&conflict.head.manifest))
     }
 
-    /// Removes the conflicts whose heads contain `version`.
-    pub fn forget_descendants(&self, version: &Version) -> std::io::Result<()> {
-        self.remove_where(|conflict| version.is_in(&conflict.head.manifest.versions))
-    }
-
     fn remove_where(&self, matches: impl Fn(&Conflict) -> bool) -> std::io::Result<()> {
         let removed: Vec<_> = self.all.lock().extract_if(.., |one| matches(one)).collect();
         removed.iter().try_for_each(|conflict| fs::remove_dir_all(&conflict.dir))

@@ -272,6 +272,20 @@ fn drill_beside_a_writer_finds_no_conflict() {
         runs
     });
     for run in runs {
+        assert!(!run.stderr.contains("diverged"), "{run:?}");
         assert_eq!(run.ok().json()["conflicts"], 0);
     }
+}
+
+#[test]
+fn read_only_mount_does_not_promise_uploads() {
+    let Some(world) = World::mountable("rollback::read_only_status") else { return };
+    let mount = world.volume(&["b"], "min=2,target=2").mount();
+    let mut log = File::create(mount.path("log")).unwrap();
+    log.write_all(&[1; 5000]).and_then(|()| log.sync_all()).unwrap();
+    mount.kill();
+    let (drill, _) = world.recover("b", "drill");
+    let _files = drill.mount_apart(&["--read-only"]);
+    let status = drill.cairn(&["status"]).stdout;
+    assert!(status.contains("it uploads nothing") && !status.contains("heal --wait"), "{status}");
 }

@@ -26,6 +26,21 @@ fn file_with_a_missing_leaf_is_not_readable() {
 }
 
 #[test]
+fn deleted_open_file_is_not_counted() {
+    let Some(world) = World::mountable("summary::orphan") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("kept"), [1; 100]).unwrap();
+    fs::write(mount.path("deleted"), [2; 5000]).unwrap();
+    let _open = File::open(mount.path("deleted")).unwrap();
+    fs::remove_file(mount.path("deleted")).unwrap();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    let (_, run) = world.recover("b", "recovered");
+    assert!(run.stdout.contains("Recovered 1 file (100 B)"), "{run:?}");
+    assert!(run.stderr.ends_with("readable files: 1 of 1\n"), "{run:?}");
+}
+
+#[test]
 fn full_download_names_a_corrupt_file_and_fetches_the_others() {
     let Some(world) = World::mountable("summary::full") else { return };
     let volume = world.volume(&["b"], "min=2,target=2");

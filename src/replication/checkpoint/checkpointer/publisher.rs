@@ -325,17 +325,23 @@ impl<'c> Publisher<'c> {
         let checkpointer = self.checkpointer;
         let (history, sources) = (checkpointer.history(), std::slice::from_ref(source));
         let conflicts = &checkpointer.conflicts;
-        for (name, head) in
-            heads.conflicts.iter().filter(|(_, head)| !history.contains(&head.manifest))
-        {
-            conflicts.add_named(name, head, sources)?;
+        // A recovery seals and rolls back files, which does not diverge from a writer that continues.
+        let recovered = checkpointer.session.recovered.as_ref();
+        let continues_recovered =
+            |head: &Head| recovered.is_some_and(|version| version.is_in(&head.manifest.versions));
+        for (name, head) in &heads.conflicts {
+            if !history.contains(&head.manifest) && !continues_recovered(head) {
+                conflicts.add_named(name, head, sources)?;
+            }
         }
         let unknown = heads
             .newest
             .as_ref()
             .filter(|head| !history.contains(&head.manifest) && !conflicts.contain(&head.manifest));
         checkpointer.update_peer(self.id, |peer| peer.ahead = false);
-        let Some(head) = unknown else { return Ok(false) };
+        let Some(head) = unknown.filter(|head| !continues_recovered(head)) else {
+            return Ok(false);
+        };
         let owns = checkpointer.registry.access() == BackendAccess::Write;
         // This session's own writer id is ahead when a running virtual machine was rolled back.
         let is_own = head.manifest.writer.stream() == checkpointer.options.writer.stream();
