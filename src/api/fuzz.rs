@@ -2,7 +2,7 @@
 //! runs a million cases.
 
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -42,7 +42,7 @@ struct Server {
     _dir: TempDir,
 }
 
-static SERVER: LazyLock<Server> = LazyLock::new(|| {
+fn start_server() -> Server {
     let dir = tempfile::tempdir().unwrap();
     let auth = Arc::new(Auth::new(dir.path(), Arc::new(SystemClock)));
     let (_, token) = auth.create("fuzz", Role::Admin, None, None).unwrap();
@@ -52,7 +52,7 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
         Provider::new(Arc::new(Empty), auth, site, Files::new(|_| Router::new()), partial);
     let token = format!("Bearer {}", token.expose());
     Server { app: router(Arc::new(provider)), token, runtime: Runtime::new().unwrap(), _dir: dir }
-});
+}
 
 /// Generates values that are meaningful to the API or random bytes, with equal probability.
 fn words() -> impl Strategy<Value = Vec<u8>> {
@@ -140,17 +140,17 @@ fn headers() -> impl Strategy<Value = Vec<(&'static str, Vec<u8>)>> {
     proptest::collection::vec((proptest::sample::select(NAMES), words()), 0..5)
 }
 
-proptest! {
-    #[test]
-    fn arbitrary_requests_cause_no_server_error(
+#[test]
+fn arbitrary_requests_cause_no_server_error() {
+    let server = start_server();
+    proptest!(|(
         method in proptest::sample::select(&["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"][..]),
         path in path(),
         query in query(),
         headers in headers(),
         is_known in any::<bool>(),
         body in words(),
-    ) {
-        let server = &*SERVER;
+    )| {
         let mut request = Request::builder().method(method).uri(format!("{path}?{query}"));
         request = request.header("host", "localhost");
         if is_known {
@@ -164,5 +164,5 @@ proptest! {
         let answer = server.runtime.block_on(server.app.clone().oneshot(request));
         let Ok(answer) = answer;
         prop_assert_ne!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
-    }
+    });
 }
