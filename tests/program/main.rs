@@ -1,7 +1,7 @@
 //! End-to-end tests of the `cairn` binary: commands, real mounts, crashes and recovery.
 //!
-//! Tests that need FUSE are skipped with a message if it is unavailable, or fail if `CI=true`.
-//! Every mount is removed when its test ends.
+//! They need what `scripts/setup` installs, and a process each: run them with `scripts/test
+//! program`. Every mount is removed when its test ends.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test ends at its first surprise")]
 

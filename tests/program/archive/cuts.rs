@@ -76,7 +76,7 @@ fn json(volume: &Volume<'_>, words: &[&str], key: &str) -> String {
 
 #[test]
 fn every_kind_of_cut_is_one_moment() {
-    let Some(world) = World::mountable("cuts::one_moment") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume
         .cairn(&["config", "set", "restore_points.interval_s=1", "restore_points.quiet_s=1"])
@@ -154,7 +154,7 @@ fn every_kind_of_cut_is_one_moment() {
 
 #[test]
 fn directory_cid_is_of_one_moment() {
-    let Some(world) = World::mountable("cuts::directory_cid") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     // The filler keeps the walk busy between the two directories.

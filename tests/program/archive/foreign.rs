@@ -36,7 +36,7 @@ fn assert_imports(world: &World, mount: &Mount<'_>, arguments: &[&str], root: &s
 
 #[test]
 fn shards_import_as_one_in_any_order() {
-    let Some(world) = World::mountable("foreign::shards") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     let root = export_set(&world, &mount);
     let mut reader = CarReader::new(fs::File::open(world.path("whole.car")).unwrap()).unwrap();
@@ -64,7 +64,7 @@ fn shards_import_as_one_in_any_order() {
 
 #[test]
 fn compressed_and_padded_archives_import() {
-    let Some(world) = World::mountable("foreign::wrappings") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     let root = export_set(&world, &mount);
     world.cairn_ok(&["export", &mount.text("set"), "-o", "indexed.car"]);
@@ -91,8 +91,8 @@ fn compressed_and_padded_archives_import() {
 
 #[test]
 fn pieces_are_whole_archives_that_combine_to_the_tree() {
-    let Some(world) = World::mountable("foreign::pieces") else { return };
-    let Some(kubo) = Kubo::new(&world, "foreign::pieces") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let mount = world.mount_new_volume(&[]);
     let (root, set) = (export_set(&world, &mount), mount.text("set"));
     let export = |dir: &str, size: &str| {

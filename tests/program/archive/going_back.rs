@@ -35,7 +35,7 @@ fn write_numbered(mount: &Mount<'_>, dir: &str, count: usize) {
 
 #[test]
 fn tree_that_is_deleted_at_once_returns_whole() {
-    let Some(world) = World::mountable("going_back::at_once") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     make_tree(&world.path("source"));
@@ -52,7 +52,7 @@ fn tree_that_is_deleted_at_once_returns_whole() {
 
 #[test]
 fn new_files_return_although_another_deletion_came_first() {
-    let Some(world) = World::mountable("going_back::second_deletion") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &[], "min=1,target=1");
     // No pause of the test then counts as a quiet time.
     volume.cairn(&["config", "set", "restore_points.quiet_s=1h"]).ok();
@@ -68,7 +68,7 @@ fn new_files_return_although_another_deletion_came_first() {
 
 #[test]
 fn overwriting_in_place_starts_a_burst() {
-    let Some(world) = World::mountable("going_back::in_place") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &[], "min=1,target=1");
     volume.cairn(&["config", "set", "restore_points.quiet_s=1h"]).ok();
     let mount = volume.mount();
@@ -81,7 +81,7 @@ fn overwriting_in_place_starts_a_burst() {
 
 #[test]
 fn each_mass_change_is_reported_and_no_restore() {
-    let Some(world) = World::mountable("going_back::two_mass_changes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     let warnings = || volume.cairn(&["events", "--kind", "mass_change"]).ok().stdout;
@@ -97,7 +97,7 @@ fn each_mass_change_is_reported_and_no_restore() {
 
 #[test]
 fn each_printed_time_selects_its_own_point() {
-    let Some(world) = World::mountable("going_back::printed_times") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     for version in 0..6 {
@@ -117,7 +117,7 @@ fn each_printed_time_selects_its_own_point() {
 
 #[test]
 fn restore_skips_a_point_from_the_middle_of_a_deletion() {
-    let Some(world) = World::mountable("going_back::mid_deletion") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     write_numbered(&mount, "thesis/drafts", 10);
@@ -130,7 +130,7 @@ fn restore_skips_a_point_from_the_middle_of_a_deletion() {
 
 #[test]
 fn mass_change_is_reported_with_the_command_that_undoes_it() {
-    let Some(world) = World::mountable("going_back::mass_change") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &[], "min=1,target=1");
     let mount = volume.mount();
     write_numbered(&mount, "docs", 40);
@@ -161,7 +161,7 @@ fn mass_change_is_reported_with_the_command_that_undoes_it() {
 
 #[test]
 fn points_can_be_browsed_and_restored_outside_the_volume() {
-    let Some(world) = World::mountable("going_back::browse") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     make_tree(&world.path("source"));
@@ -199,7 +199,7 @@ fn points_can_be_browsed_and_restored_outside_the_volume() {
 
 #[test]
 fn watchers_see_restored_files() {
-    let Some(world) = World::mountable("going_back::watchers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     write_numbered(&mount, "dir", 2);
@@ -222,7 +222,7 @@ fn watchers_see_restored_files() {
 
 #[test]
 fn restored_files_keep_their_policy_and_attributes() {
-    let Some(world) = World::mountable("going_back::policy") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "open"], "min=2,target=3");
     let mount = volume.mount();
     let policy = |path: &str| {

@@ -82,8 +82,8 @@ fn assert_exports(world: &World, kubo: &Kubo<'_>, path: &str, root: &str) {
 
 #[test]
 fn trees_keep_their_cid_under_random_kubo_options() {
-    let Some(world) = World::mountable("imported_cids::random") else { return };
-    let Some(kubo) = Kubo::new(&world, "imported_cids::random") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&["b"], POLICY);
     let (mount, mut random) = (volume.mount(), Random::new(seed()));
     let mut roots = Vec::new();
@@ -112,8 +112,8 @@ fn trees_keep_their_cid_under_random_kubo_options() {
 
 #[test]
 fn data_below_an_inline_root_is_uploaded() {
-    let Some(world) = World::mountable("imported_cids::inline_root") else { return };
-    let Some(kubo) = Kubo::new(&world, "imported_cids::inline_root") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&["b"], POLICY);
     let mount = volume.mount();
     fs::write(world.path("file"), Random::new(1).bytes(200)).unwrap();
@@ -131,8 +131,8 @@ fn data_below_an_inline_root_is_uploaded() {
 
 #[test]
 fn only_the_changed_path_gets_new_nodes() {
-    let Some(world) = World::mountable("imported_cids::change") else { return };
-    let Some(kubo) = Kubo::new(&world, "imported_cids::change") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&["b"], POLICY);
     let mount = volume.mount();
     let root = add(
@@ -170,8 +170,8 @@ fn only_the_changed_path_gets_new_nodes() {
 
 #[test]
 fn dags_without_files_and_inline_roots_are_kept() {
-    let Some(world) = World::mountable("imported_cids::dags") else { return };
-    let Some(kubo) = Kubo::new(&world, "imported_cids::dags") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&["b"], POLICY);
     let mount = volume.mount();
     let put = |json: &str, options: &[&str]| {
@@ -212,15 +212,13 @@ fn dags_without_files_and_inline_roots_are_kept() {
 
 #[test]
 fn other_hashes_are_recovered_from_s3_and_kubo() {
-    let Some(world) = World::mountable("imported_cids::backends") else { return };
-    let Some(kubo) = Kubo::new(&world, "imported_cids::backends") else { return };
-    let Some(daemon) = KuboDaemon::start(&world, "imported_cids::backends") else { return };
-    let Some(s3) = S3Server::start(&world, "imported_cids") else {
-        return;
-    };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
+    let mut daemon = KuboDaemon::start(&world);
+    let mut s3 = S3Server::start(&world);
     let urls = [s3.url("p", "&id=s3"), daemon.url("volume")];
     let volume = world.volume_on(&urls, "min=3,target=3,max=3");
-    let mut mount = volume.mount();
+    let mount = volume.mount();
     let tree = plant(&world, "tree", &mut Random::new(1));
     let roots = ["blake2b-256", "blake3"].map(|hash| (hash, add(&kubo, &tree, &["--hash", hash])));
     for (name, root) in &roots {
@@ -230,19 +228,31 @@ fn other_hashes_are_recovered_from_s3_and_kubo() {
     // A Kubo backend serves the tree under its original CID.
     assert_eq!(daemon.ipfs(&["cat", &format!("{}/note", roots[0].1)]).ok().stdout, "note");
     (0..2).for_each(|_| drop(volume.cairn(&["gc", "--run", "--no-grace"]).ok()));
-    for url in &urls {
-        mount = lose_disk(&volume, mount, url);
+    volume.cairn(&["sync"]).ok();
+    mount.umount().ok();
+
+    // The mounts are read-only, so that neither server is repaired from the other.
+    let assert_recovers = |url: &str| {
+        fs::remove_dir_all(&volume.dir).unwrap();
+        volume.cairn(&["recover", "--from", url]).ok();
+        let mount = volume.mount_with(&["--read-only"]);
         for (name, root) in &roots {
             same(&world, &tree, &mount.text(name));
             assert_exports(&world, &kubo, &mount.text(name), root);
         }
-    }
+    };
+    daemon.kill();
+    assert_recovers(&urls[0]);
+
+    daemon.up();
+    s3.kill();
+    assert_recovers(&urls[1]);
 }
 
 #[test]
 fn gateway_and_commands_accept_every_spelling() {
-    let Some(world) = World::mountable("imported_cids::spellings") else { return };
-    let Some(kubo) = Kubo::new(&world, "imported_cids::spellings") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&["b"], POLICY);
     let mount = volume.mount();
     let tree = plant(&world, "tree", &mut Random::new(1));

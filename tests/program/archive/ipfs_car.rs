@@ -4,14 +4,13 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{World, run, skip};
+use crate::support::{World, cannot_run, run};
 
 #[test]
 fn archives_interoperate_with_ipfs_car() {
-    let Some(world) = World::mountable("ipfs_car::both_ways") else { return };
+    let world = World::mountable();
     if Command::new("ipfs-car").arg("--version").output().is_err() {
-        skip("ipfs_car::both_ways", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
-        return;
+        cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     }
     let tree = world.make_dir("tree");
     fs::create_dir(tree.join("deep")).unwrap();

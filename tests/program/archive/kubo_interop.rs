@@ -6,21 +6,19 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Random, Run, World, run, skip};
+use crate::support::{Random, Run, World, cannot_run, run};
 
 /// The Kubo command line with a private repository and no network access.
 pub(super) struct Kubo<'w>(&'w World);
 
 impl<'w> Kubo<'w> {
-    /// Returns `None` if Kubo is not installed (a failure in CI).
-    pub(super) fn new(world: &'w World, test: &str) -> Option<Self> {
+    pub(super) fn new(world: &'w World) -> Self {
         if Command::new("ipfs").arg("version").output().is_err() {
-            skip(test, "ipfs (Kubo) is not in the PATH");
-            return None;
+            cannot_run("ipfs (Kubo) is not in the PATH");
         }
         let kubo = Self(world);
         kubo.run(&["init", "--empty-repo", "--profile=test,unixfs-v1-2025"]).ok();
-        Some(kubo)
+        kubo
     }
 
     pub(super) fn run(&self, words: &[&str]) -> Run {
@@ -77,7 +75,7 @@ pub(super) fn same(world: &World, a: &str, b: &str) {
 #[test]
 fn cid_matches_kubo_add() {
     let world = World::new();
-    let Some(kubo) = Kubo::new(&world, "kubo_interop::same_cid") else { return };
+    let kubo = Kubo::new(&world);
     let tree = plant(&world);
     let theirs = kubo.run(&["add", "-r", "-Q", "--hidden", &tree]).ok();
     assert_eq!(first_word(world.cairn(&["cid", &tree])), theirs.stdout.trim());
@@ -89,8 +87,8 @@ fn cid_matches_kubo_add() {
 
 #[test]
 fn archives_interoperate_with_kubo() {
-    let Some(world) = World::mountable("kubo_interop::archives") else { return };
-    let Some(kubo) = Kubo::new(&world, "kubo_interop::archives") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let tree = plant(&world);
@@ -175,8 +173,8 @@ pub(super) fn plant_random(at: &Path, number: usize, random: &mut Random) {
 
 #[test]
 fn random_tree_cids_match_kubo() {
-    let Some(world) = World::mountable("kubo_interop::random_trees") else { return };
-    let Some(kubo) = Kubo::new(&world, "kubo_interop::random_trees") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let seed = crate::support::seed();
     println!("seed {seed}");
     let mut random = Random::new(seed);
@@ -211,7 +209,7 @@ fn random_tree_cids_match_kubo() {
     let car = car.to_str().unwrap();
     world.cairn(&["export", &mount.text("trees"), "-o", car]).ok();
     fs::remove_dir_all(world.path("kubo")).unwrap();
-    let empty = Kubo::new(&world, "kubo_interop::random_trees").unwrap();
+    let empty = Kubo::new(&world);
     empty.run(&["dag", "import", car]).ok();
     let out = world.path("got");
     let out = out.to_str().unwrap();
@@ -221,8 +219,8 @@ fn random_tree_cids_match_kubo() {
 
 #[test]
 fn mode_and_time_of_unixfs_1_5_are_kept() {
-    let Some(world) = World::mountable("kubo_interop::mode_and_time") else { return };
-    let Some(kubo) = Kubo::new(&world, "kubo_interop::mode_and_time") else { return };
+    let world = World::mountable();
+    let kubo = Kubo::new(&world);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let top = world.make_dir("tree/sub");

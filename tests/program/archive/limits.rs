@@ -58,7 +58,7 @@ fn is_clean(mount: &Mount<'_>) -> bool {
 
 #[test]
 fn archives_past_a_limit_are_refused() {
-    let Some(world) = World::mountable("limits::refused") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     let mount = volume.mount();
     let empty_leaves = |dag: &mut Dag, x| {
@@ -98,7 +98,7 @@ fn archives_past_a_limit_are_refused() {
 
 #[test]
 fn malformed_archives_are_refused() {
-    let Some(world) = World::mountable("limits::malformed") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     let mount = volume.mount();
     let named = |name: &str| car(|dag, x| dag.directory([(name.into(), x)]));
@@ -127,7 +127,7 @@ fn malformed_archives_are_refused() {
 
 #[test]
 fn deep_sparse_and_repetitive_trees_are_imported() {
-    let Some(world) = World::mountable("limits::imported") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     let mount = volume.mount();
     let import = |name: &str, car: &[u8]| {
@@ -149,8 +149,8 @@ fn deep_sparse_and_repetitive_trees_are_imported() {
 
 #[test]
 fn http_imports_and_pin_requests_have_the_same_limits() {
-    let Some(world) = World::mountable("limits::http") else { return };
-    let Some(kubo) = KuboDaemon::start(&world, "limits::http") else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
     let volume = world.volume_on(&[kubo.url("volume")], POLICY);
     let (site, mut dag) = (HttpMount::new(&volume), Dag::default());
     let admin = token(&volume, "admin", "admin");
@@ -189,7 +189,7 @@ fn start_long_import(mount: &Mount<'_>) -> Child {
 
 #[test]
 fn an_import_stops_when_its_client_ends() {
-    let Some(world) = World::mountable("limits::client_ends") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     let mount = volume.mount();
     for signal in [Signal::TERM, Signal::KILL] {
@@ -203,7 +203,7 @@ fn an_import_stops_when_its_client_ends() {
 
 #[test]
 fn an_import_stops_at_unmount() {
-    let Some(world) = World::mountable("limits::unmount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     for waits_for_input in [false, true] {
         let mount = volume.mount();

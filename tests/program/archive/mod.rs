@@ -2,7 +2,6 @@
 
 mod backup;
 mod cuts;
-mod export_import;
 mod foreign;
 mod going_back;
 mod imported_cids;
@@ -10,7 +9,5 @@ mod ipfs_car;
 mod kubo_interop;
 mod limits;
 mod open_images;
-mod restore_points;
-mod round_trip;
 mod schedules;
 mod unixfs_attributes;

@@ -67,8 +67,8 @@ fn assert_browsable(mount: &Mount<'_>, points: &[(String, Vec<u8>)]) {
 }
 
 fn points_cost_what_was_written(settings: &str, policy: &str, mount_options: &[&str]) {
-    let Some(world) = World::mountable("open_images::cost") else { return };
-    let Some(site) = Site::start(&world, settings) else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, settings);
     let volume = &site.volume;
     volume.cairn(&["policy", "set", policy]).ok();
     volume.set(&["commit.replicate_open_s=3600"]);
@@ -131,8 +131,8 @@ fn points_of_an_encrypted_cache_do_the_same() {
 
 #[test]
 fn held_point_outlives_the_collection_of_its_chain_and_base() {
-    let Some(world) = World::mountable("open_images::hold") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let volume = &site.volume;
     let mount = site.mount();
     let mut image = Image::create(&site, &mount);

@@ -47,7 +47,7 @@ fn alarms(volume: &Volume<'_>) -> Vec<String> {
 
 #[test]
 fn scheduled_snapshots_expire_and_survive_gc_and_disk_loss() {
-    let Some(world) = World::mountable("schedules::snapshots") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     fs::write(mount.path("file"), "0").unwrap();
@@ -90,7 +90,7 @@ fn scheduled_snapshots_expire_and_survive_gc_and_disk_loss() {
 
 #[test]
 fn scheduled_backups_skip_prune_and_catch_up() {
-    let Some(world) = World::mountable("schedules::backups") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let (mount, target) = (volume.mount(), world.text("target"));
     let backups = || {
@@ -131,7 +131,7 @@ fn scheduled_backups_skip_prune_and_catch_up() {
 
 #[test]
 fn missing_disk_and_damage_raise_alarms_until_they_are_fixed() {
-    let Some(world) = World::mountable("schedules::alarms") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let (mount, target, key) = (volume.mount(), world.text("usb"), world.text("key"));
     world.run_ok("age-keygen", &["-o", &key]);
@@ -172,7 +172,7 @@ fn missing_disk_and_damage_raise_alarms_until_they_are_fixed() {
 
 #[test]
 fn schedules_follow_edits_of_the_file() {
-    let Some(world) = World::mountable("schedules::file") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let (mount, file) = (volume.mount(), volume.dir.join("cairn.toml"));
     let template = fs::read_to_string(&file).unwrap();

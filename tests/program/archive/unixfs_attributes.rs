@@ -101,7 +101,7 @@ fn two_leaves(builder: &mut Builder, extra: &[u8]) -> Cid {
 
 #[test]
 fn unixfs_mode_and_mtime_are_imported_and_persist() {
-    let Some(world) = World::mountable("unixfs_attributes::kept") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let mut builder = Builder::default();
@@ -183,7 +183,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
 
 #[test]
 fn a_sharded_directorys_own_mode_is_kept() {
-    let Some(world) = World::mountable("unixfs_attributes::shard") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let mut builder = Builder::default();
@@ -205,7 +205,7 @@ fn a_sharded_directorys_own_mode_is_kept() {
 
 #[test]
 fn invalid_mtime_aborts_import() {
-    let Some(world) = World::mountable("unixfs_attributes::bad_time") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let no_seconds = field(8, &[0x15, 1, 0, 0, 0]);

@@ -2,6 +2,7 @@
 //! third-party emulator.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    CLOUD_KEY, Cloud, CloudKind, Proxy, Volume, World, all_read, open_with_retries, wait_until,
-    write_files,
+    CLOUD_KEY, Cloud, CloudKind, Proxy, Volume, World, all_read, free_port, open_with_retries,
+    wait_until, write_files,
 };
 
 fn opened(url: &str, create: bool) -> Arc<dyn Backend> {
@@ -27,19 +28,18 @@ fn block(seed: u32, len: usize) -> Block {
     Block::raw(seed.to_le_bytes().into_iter().cycle().take(len).collect::<Vec<u8>>().into())
 }
 
-fn with_each(test: &str, run: impl Fn(&World, Cloud<'_>, &Bridge)) {
+fn with_each(run: impl Fn(&World, Cloud<'_>, &Bridge)) {
     for kind in CloudKind::under_test() {
         let world = World::new();
-        if let Some(cloud) = Cloud::start(&world, kind, test) {
-            eprintln!("{kind:?}");
-            run(&world, cloud, &Bridge::start(2).unwrap());
-        }
+        let cloud = Cloud::start(&world, kind);
+        eprintln!("{kind:?}");
+        run(&world, cloud, &Bridge::start(2).unwrap());
     }
 }
 
 #[test]
 fn azure_and_gcs_pass_conformance() {
-    with_each("azure_gcs::conformance", |_, cloud, bridge| {
+    with_each(|_, cloud, bridge| {
         let count = AtomicU32::new(0);
         for more in ["", "&packs=0"] {
             let make = || {
@@ -56,7 +56,7 @@ fn azure_and_gcs_pass_conformance() {
 
 #[test]
 fn cloud_passes_conformance_on_bad_network() {
-    with_each("azure_gcs::network", |_, cloud, bridge| {
+    with_each(|_, cloud, bridge| {
         let proxy = Proxy::start(cloud.port());
         let count = AtomicU32::new(0);
         let make = || {
@@ -75,7 +75,7 @@ fn cloud_passes_conformance_on_bad_network() {
 
 #[test]
 fn cloud_paginates_concurrent_list_count_and_delete() {
-    with_each("azure_gcs::pages", |_, cloud, bridge| {
+    with_each(|_, cloud, bridge| {
         let place = opened(&cloud.url("many", "&packs=0&capacity=30kB"), true);
         let blocks: Vec<Block> = (0..500).map(|n| block(n, 40)).collect();
         wait(bridge, place.put_many(&blocks)).unwrap();
@@ -106,7 +106,7 @@ fn cloud_paginates_concurrent_list_count_and_delete() {
 
 #[test]
 fn concurrent_cloud_name_writes_are_atomic() {
-    with_each("azure_gcs::names", |_, cloud, bridge| {
+    with_each(|_, cloud, bridge| {
         let (one, two) =
             (opened(&cloud.url("race", ""), true), opened(&cloud.url("race", ""), true));
         let cids: Vec<Cid> = (0..40).map(|n| block(n, 9).cid).collect();
@@ -128,13 +128,13 @@ fn concurrent_cloud_name_writes_are_atomic() {
 
 fn assert_refused(world: &World, url: &str, hint: &str) {
     let run = world.cairn(&["backend", "test", url]).fails(1, &[hint]);
-    assert!(!run.stderr.contains(CLOUD_KEY), "{run:?}");
+    assert!(!run.stdout.contains(CLOUD_KEY) && !run.stderr.contains(CLOUD_KEY), "{run:?}");
 }
 
 #[test]
 fn azure_errors_are_reported_without_secrets() {
     let world = World::new();
-    let Some(cloud) = Cloud::start(&world, CloudKind::Azure, "azure_gcs::refused") else { return };
+    let cloud = Cloud::start(&world, CloudKind::Azure);
     let says = |url: &str, hint: &str| assert_refused(&world, url, hint);
     let url = cloud.url("x", "");
     says(&url, "create a new backend there with `cairn backend add URL`");
@@ -145,31 +145,47 @@ fn azure_errors_are_reported_without_secrets() {
     assert!(run.stdout.contains("presence"), "{run:?}");
     let wrong = CLOUD_KEY.replace('N', "M");
     fs::write(world.path("cloud-key"), format!("AZURE_STORAGE_ACCOUNT_KEY={wrong}\n")).unwrap();
-    says(&url, "the key does not match the account");
+    let run =
+        world.cairn(&["backend", "test", &url]).fails(1, &["the key does not match the account"]);
+    assert!(!run.stderr.contains(&wrong), "{run:?}");
     drop(cloud);
     says(&url, "check that the store is running");
 }
 
 #[test]
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
+fn missing_gcs_backend_gives_hint() {
+    let world = World::new();
+    let cloud = Cloud::start(&world, CloudKind::Google);
+    let hint = "create a new backend there with `cairn backend add URL`";
+    assert_refused(&world, &cloud.url("x", ""), hint);
+}
+
+/// Each key is refused before the first request, so no server is needed.
+#[test]
 fn gcs_errors_are_reported_without_secrets() {
     let world = World::new();
-    let Some(cloud) = Cloud::start(&world, CloudKind::Google, "azure_gcs::refused") else { return };
-    let says = |url: &str, hint: &str| assert_refused(&world, url, hint);
-    let url = cloud.url("x", "");
-    says(&url, "create a new backend there with `cairn backend add URL`");
-    says(&url.replace("&anonymous=1", ""), "anonymous=1");
-    fs::write(world.path("cloud-key"), "{}").unwrap();
-    let keyed = format!("&auth=file:{}", world.path("cloud-key").display());
-    says(&url.replace("&anonymous=1", &keyed), "service account");
+    let url = format!("gcs://bucket/x?endpoint=http://127.0.0.1:{}", free_port());
+    assert_refused(&world, &url, "anonymous=1");
+
+    let key_file = world.path("key.json");
+    let url = format!("{url}&auth=file:{}", key_file.display());
+    for (key, cause) in [
+        (format!(r#"{{"client_secret": "{CLOUD_KEY}"}}"#), "it has no private_key"),
+        (format!(r#"{{"private_key": "{CLOUD_KEY}"#), "not valid JSON"),
+        (CLOUD_KEY.to_owned(), "service account"),
+    ] {
+        fs::write(&key_file, key).unwrap();
+        fs::set_permissions(&key_file, fs::Permissions::from_mode(0o600)).unwrap();
+        assert_refused(&world, &url, cause);
+    }
 }
 
 #[test]
 fn volume_survives_cloud_outage_and_recovers_from_it() {
     for kind in CloudKind::under_test() {
-        let test = "azure_gcs::volume";
-        let Some(world) = World::mountable(test) else { return };
-        let Some(mut cloud) = Cloud::start(&world, kind, test) else { return };
+        let world = World::mountable();
+        let mut cloud = Cloud::start(&world, kind);
         let url = format!("{}&id=cloud", cloud.url("volume", ""));
         let volume = Volume { world: &world, dir: world.path("volume") };
         let text = volume.text();

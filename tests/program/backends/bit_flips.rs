@@ -66,10 +66,8 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
 #[test]
 fn s3_bit_flips_cause_no_bad_reads_or_loss() {
     for software in S3Implementation::under_test() {
-        let Some(world) = World::mountable("bit_flips::s3") else { return };
-        let Some(store) = S3Server::start_with(&world, software, "bit_flips::s3", None) else {
-            continue;
-        };
+        let world = World::mountable();
+        let store = S3Server::start_with(&world, software, None);
         let proxy = Proxy::counting(store.port());
         let url = store.url_by(proxy.port(), "bits", "&id=s3");
         serves_no_wrong_byte(&world, &url, &[proxy]);
@@ -78,8 +76,8 @@ fn s3_bit_flips_cause_no_bad_reads_or_loss() {
 
 #[test]
 fn kubo_bit_flips_cause_no_bad_reads_or_loss() {
-    let Some(world) = World::mountable("bit_flips::kubo") else { return };
-    let Some(kubo) = KuboDaemon::start(&world, "bit_flips::kubo") else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
     let proxy = Proxy::counting(kubo.port());
     let url = kubo.url("bits").replace(&kubo.port().to_string(), &proxy.port().to_string());
     serves_no_wrong_byte(&world, &url, &[proxy]);
@@ -88,8 +86,8 @@ fn kubo_bit_flips_cause_no_bad_reads_or_loss() {
 #[test]
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_bit_flips_cause_no_bad_reads_or_loss() {
-    let Some(world) = World::mountable("bit_flips::cluster") else { return };
-    let Some(peers) = ClusterPeer::start(&world, "bit_flips::cluster", 1) else { return };
+    let world = World::mountable();
+    let peers = ClusterPeer::start(&world, 1);
     let (rest, kubo) = (Proxy::counting(peers[0].port), Proxy::counting(peers[0].proxy));
     let url = format!(
         "ipfs-cluster://127.0.0.1:{}/bits?kubo=ipfs://127.0.0.1:{}&durable=1",
@@ -101,7 +99,7 @@ fn cluster_bit_flips_cause_no_bad_reads_or_loss() {
 
 #[test]
 fn node_bit_flips_cause_no_bad_reads_or_loss() {
-    let Some(world) = World::mountable("bit_flips::node") else { return };
+    let world = World::mountable();
     let node = Node::start(&world, "bits");
     let proxy = Proxy::counting(node.port);
     let url = node.url_by(proxy.port());

@@ -7,7 +7,7 @@ use crate::support::{S3Server, SECRET, World, has_block_of, wait_until, write_fi
 
 #[test]
 fn url_aliases_identify_same_backend() {
-    let Some(world) = World::mountable("identity::spellings") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..1);
     std::os::unix::fs::symlink("b", world.path("link")).unwrap();
@@ -22,7 +22,7 @@ fn url_aliases_identify_same_backend() {
 
 #[test]
 fn bind_mount_is_same_backend_but_copy_is_not() {
-    let Some(world) = World::mountable("identity::bind") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..1);
     // bindfs has its own device and inode numbers, like a network share of the same directory.
@@ -30,7 +30,7 @@ fn bind_mount_is_same_backend_but_copy_is_not() {
     match world.command("bindfs").args(["--no-allow-other", "b", "bound"]).status() {
         Ok(status) => assert!(status.success()),
         Err(error) => {
-            return crate::support::skip("identity::bind", &format!("bindfs: {error}"));
+            crate::support::cannot_run(&format!("bindfs: {error}"));
         }
     }
     let added = volume.cairn(&["backend", "add", &world.backend_url("bound")]);
@@ -44,7 +44,7 @@ fn bind_mount_is_same_backend_but_copy_is_not() {
 #[test]
 fn restored_or_replaced_backend_is_refilled() {
     for replaced in [false, true] {
-        let Some(world) = World::mountable("identity::rollback") else { return };
+        let world = World::mountable();
         // Repaired blocks could share a pack otherwise.
         let urls = ["b", "c"].map(|name| format!("{}&packs=0", world.backend_url(name)));
         let volume = world.volume_on(&urls, "min=3,target=3");
@@ -65,9 +65,8 @@ fn restored_or_replaced_backend_is_refilled() {
 
 #[test]
 fn revoked_keys_trigger_replication_elsewhere() {
-    let test = "identity::revoked";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(store) = S3Server::start(&world, test) else { return };
+    let world = World::mountable();
+    let store = S3Server::start(&world);
     let volume = world.volume_on(&[store.url("p", "&id=s3"), world.backend_url("c")], "");
     volume.set(&[
         "replication.grace_s=1",
@@ -92,7 +91,7 @@ fn revoked_keys_trigger_replication_elsewhere() {
 
 #[test]
 fn same_disk_backends_get_copies_but_do_not_count() {
-    let Some(world) = World::mountable("identity::same_disk") else { return };
+    let world = World::mountable();
     let urls = ["a", "b"].map(|name| world.path(name).display().to_string());
     let volume = world.volume_on(&urls, "");
     let (mount, run) = volume.mount_apart(&[]);

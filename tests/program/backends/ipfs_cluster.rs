@@ -36,7 +36,7 @@ fn cids(blocks: &[Block]) -> Vec<Cid> {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn a_real_cluster_passes_the_conformance_suite() {
     let world = World::new();
-    let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::conformance", 2) else { return };
+    let peers = ClusterPeer::start(&world, 2);
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicU64::new(0);
     let empty = || {
@@ -51,7 +51,7 @@ fn a_real_cluster_passes_the_conformance_suite() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::network", 2) else { return };
+    let peers = ClusterPeer::start(&world, 2);
     let bridge = Bridge::start(2).unwrap();
     let (rest, kubo) = (Proxy::start(peers[0].port), Proxy::start(peers[0].proxy));
     let number = AtomicU64::new(0);
@@ -73,7 +73,7 @@ fn cluster_passes_conformance_on_bad_network() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn remote_peer_block_is_fetched_only_as_configured() {
     let world = World::new();
-    let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::places", 2) else { return };
+    let peers = ClusterPeer::start(&world, 2);
     let bridge = Bridge::start(2).unwrap();
     let one_copy = "&replication_min=1&replication_max=1&durable=1";
     // A single Kubo could not serve all blocks, so this URL is rejected.
@@ -132,7 +132,7 @@ fn remote_peer_block_is_fetched_only_as_configured() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn put_needs_enough_peers_and_retries_failures() {
     let world = World::new();
-    let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::copies", 2) else { return };
+    let peers = ClusterPeer::start(&world, 2);
     let bridge = Bridge::start(2).unwrap();
     let two = "&replication_min=2&replication_max=2&fetch=1";
     let place = backend(&peers[0].url("", two));
@@ -164,7 +164,7 @@ fn put_needs_enough_peers_and_retries_failures() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn put_fails_while_required_peer_is_offline() {
     let world = World::new();
-    let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::away", 2) else { return };
+    let mut peers = ClusterPeer::start(&world, 2);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&peers[0].url("", EVERYWHERE));
     let all = blocks(4, 3);
@@ -198,7 +198,7 @@ fn put_fails_while_required_peer_is_offline() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_deletes_blocks_and_repairs_corruption() {
     let world = World::new();
-    let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::rot", 1) else { return };
+    let mut peers = ClusterPeer::start(&world, 1);
     let bridge = Bridge::start(2).unwrap();
     // Pin options are applied, and pins that expire do not count as durable replicas.
     let brief = backend(&peers[0].url("m", "&durable=1&metadata=owner:me&expire_in=30d"));
@@ -252,8 +252,7 @@ fn cluster_deletes_blocks_and_repairs_corruption() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_credentials_come_from_file_and_stay_secret() {
     let world = World::new();
-    let test = "ipfs_cluster::token";
-    let Some(peer) = ClusterPeer::start_guarded(&world, test, "cairn:hidden") else { return };
+    let peer = ClusterPeer::start_guarded(&world, "cairn:hidden");
     let bare = peer.url("", "");
     world.cairn(&["backend", "test", &bare]).fails(1, &["401", "auth=file:", "basic_auth"]);
     let path = world.path("secret");
@@ -272,8 +271,8 @@ fn cluster_credentials_come_from_file_and_stay_secret() {
 #[test]
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn volume_survives_cluster_outage_and_recovers_from_it() {
-    let Some(world) = World::mountable("ipfs_cluster::mount") else { return };
-    let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::mount", 2) else { return };
+    let world = World::mountable();
+    let mut peers = ClusterPeer::start(&world, 2);
     let url = peers[0].url("", EVERYWHERE);
     let volume = Volume { world: &world, dir: world.path("volume") };
     let text = volume.text();
@@ -326,8 +325,8 @@ fn volume_survives_cluster_outage_and_recovers_from_it() {
 #[test]
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_peers_count_as_separate_copies() {
-    let Some(world) = World::mountable("ipfs_cluster::peers") else { return };
-    let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::peers", 2) else { return };
+    let world = World::mountable();
+    let mut peers = ClusterPeer::start(&world, 2);
     let ids: Vec<String> =
         peers.iter().map(|peer| peer.asks("/id")["id"].as_str().unwrap().to_owned()).collect();
     let url = |peer: usize| {

@@ -40,7 +40,7 @@ fn content(seed: u8) -> Vec<Block> {
 #[test]
 fn a_real_kubo_passes_the_conformance_suite() {
     let world = World::new();
-    let Some(kubo) = KuboDaemon::start(&world, "kubo::conformance") else { return };
+    let kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicU64::new(0);
     // Each folder is an empty backend that does not see other blocks in the same Kubo.
@@ -55,7 +55,7 @@ fn a_real_kubo_passes_the_conformance_suite() {
 #[test]
 fn kubo_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(kubo) = KuboDaemon::start(&world, "kubo::network") else { return };
+    let kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let proxy = Proxy::start(kubo.port());
     let number = AtomicU64::new(0);
@@ -72,7 +72,7 @@ fn kubo_passes_conformance_on_bad_network() {
 #[test]
 fn kubo_gc_removes_only_deleted_blocks() {
     let world = World::new();
-    let Some(mut kubo) = KuboDaemon::start(&world, "kubo::gc") else { return };
+    let mut kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&kubo, "");
     let (kept, gone) = (content(1), content(2));
@@ -123,7 +123,7 @@ fn kubo_gc_removes_only_deleted_blocks() {
 #[test]
 fn blocks_sharing_a_pin_are_deleted_individually() {
     let world = World::new();
-    let Some(mut kubo) = KuboDaemon::start(&world, "kubo::shared_pins") else { return };
+    let mut kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let (one, two) = (backend(&kubo, "shared"), backend(&kubo, "shared"));
     let blocks: Vec<Block> =
@@ -178,8 +178,8 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
 
 #[test]
 fn published_name_is_stable_until_unpublished() {
-    let Some(world) = World::mountable("kubo::publish") else { return };
-    let Some(kubo) = KuboDaemon::start(&world, "kubo::publish") else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
     let volume = volume(&world, &[kubo.url("")], "min=1,target=1,max=2");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("site/sub")).unwrap();
@@ -224,7 +224,7 @@ fn published_name_is_stable_until_unpublished() {
 #[test]
 fn user_pins_and_cairn_pins_are_independent() {
     let world = World::new();
-    let Some(kubo) = KuboDaemon::start(&world, "kubo::pins") else { return };
+    let kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&kubo, "");
     let blocks = content(3);
@@ -264,7 +264,7 @@ fn user_pins_and_cairn_pins_are_independent() {
 #[test]
 fn kubo_repo_corruption_is_detected_and_repaired() {
     let world = World::new();
-    let Some(kubo) = KuboDaemon::start(&world, "kubo::rot") else { return };
+    let kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&kubo, "");
     let [rotten, short, lost, theirs] = [1, 2, 3, 4].map(|n: u8| Block::raw(vec![n; 5000].into()));
@@ -302,7 +302,7 @@ fn kubo_repo_corruption_is_detected_and_repaired() {
 #[test]
 fn listing_continues_after_kubo_restart() {
     let world = World::new();
-    let Some(mut kubo) = KuboDaemon::start(&world, "kubo::list") else { return };
+    let mut kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&kubo, "");
     let blocks: Vec<Block> =
@@ -329,7 +329,7 @@ fn listing_continues_after_kubo_restart() {
 fn kubo_token_comes_from_file_and_stays_secret() {
     use std::os::unix::fs::PermissionsExt;
     let world = World::new();
-    let Some(mut kubo) = KuboDaemon::start(&world, "kubo::token") else { return };
+    let mut kubo = KuboDaemon::start(&world);
     kubo.kill();
     let allowed =
         "{\"cairn\":{\"AuthSecret\":\"bearer:hidden-token\",\"AllowedPaths\":[\"/api/v0\"]}}";
@@ -376,8 +376,8 @@ fn write(mount: &Mount<'_>, name: &str, len: usize, seed: u8) -> Vec<u8> {
 
 #[test]
 fn volume_survives_kubo_outage_and_recovers_from_it() {
-    let Some(world) = World::mountable("kubo::mount") else { return };
-    let Some(mut kubo) = KuboDaemon::start(&world, "kubo::mount") else { return };
+    let world = World::mountable();
+    let mut kubo = KuboDaemon::start(&world);
     let url = kubo.url("");
     let volume = volume(&world, std::slice::from_ref(&url), "min=2,target=2,max=2,level=QUORUM");
     volume.probe_often();

@@ -76,7 +76,7 @@ fn pins(kubo: &KuboDaemon<'_>) -> usize {
 #[test]
 fn gc_during_leaf_upload_removes_no_leaves() {
     let world = World::new();
-    let Some(kubo) = KuboDaemon::start(&world, "kubo_leaves::collection") else { return };
+    let kubo = KuboDaemon::start(&world);
     let (bridge, place, blocks) = (Bridge::start(2).unwrap(), backend(&kubo.url("")), blocks());
     let (leaves, stopped, leave) = stopping(&blocks);
     std::thread::scope(|scope| {
@@ -103,7 +103,7 @@ fn gc_during_leaf_upload_removes_no_leaves() {
 #[test]
 fn aborted_leaf_upload_does_not_block_gc() {
     let world = World::new();
-    let Some(kubo) = KuboDaemon::start(&world, "kubo_leaves::ends") else { return };
+    let kubo = KuboDaemon::start(&world);
     let (bridge, place, blocks) = (Bridge::start(2).unwrap(), backend(&kubo.url("")), blocks());
     let (leaves, stopped, leave) = stopping(&blocks);
     drop(leave);
@@ -140,7 +140,7 @@ fn aborted_leaf_upload_does_not_block_gc() {
 #[test]
 fn import_only_token_is_sufficient() {
     let world = World::new();
-    let Some(mut kubo) = KuboDaemon::start(&world, "kubo_leaves::token") else { return };
+    let mut kubo = KuboDaemon::start(&world);
     kubo.kill();
     let paths = ["version", "block", "dag/import", "pin", "repo/stat", "config"];
     let paths: Vec<String> = paths.iter().map(|path| format!("\"/api/v0/{path}\"")).collect();

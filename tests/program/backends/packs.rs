@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::{
-    KuboDaemon, Proxy, Random, S3Server, Volume, World, run, skip, snapshot, wait_until,
+    KuboDaemon, Proxy, Random, S3Server, Volume, World, cannot_run, run, snapshot, wait_until,
 };
 
 /// Returns `len` bytes that are distinct for each `n`.
@@ -35,10 +35,8 @@ fn archives(folder: &Path, form: &str) -> Vec<PathBuf> {
 #[ignore = "long; run by `scripts/soak long`"]
 fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     const FILES: u32 = 10_000;
-    let Some(world) = World::mountable("packs::ten_thousand") else { return };
-    let Some(store) = S3Server::start(&world, "packs::ten_thousand") else {
-        return;
-    };
+    let world = World::mountable();
+    let store = S3Server::start(&world);
     let proxy = Proxy::counting(store.port());
     // Use a long batching window in case this machine writes slowly.
     let url = store.url_by(proxy.port(), "many", "&id=s3&gather=5s");
@@ -73,12 +71,11 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
 
 #[test]
 fn car_packs_open_in_other_tools_and_recover_volume() {
-    let Some(world) = World::mountable("packs::archives") else { return };
+    let world = World::mountable();
     if Command::new("ipfs-car").arg("--version").output().is_err() {
-        skip("packs::archives", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
-        return;
+        cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     }
-    let Some(mut kubo) = KuboDaemon::start(&world, "packs::archives") else { return };
+    let mut kubo = KuboDaemon::start(&world);
     // Kubo 0.40 imports version 2 archives only when no daemon runs.
     kubo.kill();
     fs::remove_file(kubo.repo().join("api")).unwrap();
@@ -128,7 +125,7 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
 
 #[test]
 fn volume_recovers_from_compressed_parquet_packs() {
-    let Some(world) = World::mountable("packs::tables") else { return };
+    let world = World::mountable();
     let url = world.archives_url("parquet", "tables");
     let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2,max=2");
     let mount = volume.mount();
@@ -177,7 +174,7 @@ fn corrupt_parquet_pack_is_repaired_from_replica() {
 }
 
 fn damage_is_mended(form: &str) {
-    let Some(world) = World::mountable("packs::damage") else { return };
+    let world = World::mountable();
     let url = world.archives_url(form, "archives");
     // Incompressible data appears verbatim in both formats.
     let content = |n: u32, len: usize| Random::new(u64::from(n) + 1).bytes(len);

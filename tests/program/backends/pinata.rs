@@ -30,7 +30,7 @@ fn block(seed: u32, len: usize) -> Block {
 #[test]
 fn fake_pinata_passes_conformance() {
     let world = World::new();
-    let Some(fake) = FakePinata::start(&world, "pinata::conformance") else { return };
+    let fake = FakePinata::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicU64::new(0);
     for behaviour in [Behaviour::default(), Behaviour { pending_polls: 2, ..Behaviour::default() }]
@@ -48,7 +48,7 @@ fn fake_pinata_passes_conformance() {
 #[test]
 fn fake_pinata_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(fake) = FakePinata::start(&world, "pinata::network") else { return };
+    let fake = FakePinata::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let proxy = Proxy::start(fake.port());
     let number = AtomicU64::new(0);
@@ -67,7 +67,7 @@ fn fake_pinata_passes_conformance_on_bad_network() {
 #[test]
 fn small_blocks_are_packed_and_public_by_cid() {
     let world = World::new();
-    let Some(fake) = FakePinata::start(&world, "pinata::small") else { return };
+    let fake = FakePinata::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&fake.url(&world, "s"));
     let text = Block::raw(b"<!doctype html><html>a page</html>".as_slice().into());
@@ -108,7 +108,7 @@ fn small_blocks_are_packed_and_public_by_cid() {
 #[test]
 fn large_archive_upload_is_chunked_and_resumable() {
     let world = World::new();
-    let Some(fake) = FakePinata::start(&world, "pinata::pieces") else { return };
+    let fake = FakePinata::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&fake.url(&world, "l"));
     let all: Vec<Block> = (0..110).map(|n| block(n, 1 << 20)).collect();
@@ -143,7 +143,7 @@ fn large_archive_upload_is_chunked_and_resumable() {
 #[test]
 fn rejected_or_altered_archive_is_not_a_copy() {
     let world = World::new();
-    let Some(fake) = FakePinata::start(&world, "pinata::refused") else { return };
+    let fake = FakePinata::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&fake.url(&world, "r"));
     for (behaviour, kind, hint) in [
@@ -168,7 +168,7 @@ fn rejected_or_altered_archive_is_not_a_copy() {
 #[test]
 fn pinata_keys_come_from_files_and_stay_secret() {
     let world = World::new();
-    let Some(fake) = FakePinata::start(&world, "pinata::keys") else { return };
+    let fake = FakePinata::start(&world);
     let bare = FakePinata::bare(fake.port(), "k");
     world.cairn(&["backend", "test", &bare]).fails(2, &["auth=file:"]);
     let path = world.path("other");
@@ -189,9 +189,8 @@ fn pinata_keys_come_from_files_and_stay_secret() {
 
 #[test]
 fn volume_recovers_from_fake_pinata() {
-    let test = "pinata::mount";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(fake) = FakePinata::start(&world, test) else { return };
+    let world = World::mountable();
+    let fake = FakePinata::start(&world);
     let url = format!("{}&id=pinata", fake.url(&world, "volume"));
     let volume = Volume { world: &world, dir: world.path("volume") };
     let policy = "min=1,target=2,max=2,level=QUORUM";

@@ -23,10 +23,10 @@ struct Service<'w> {
 }
 
 impl<'w> Service<'w> {
-    fn start(world: &'w World, test: &str) -> Option<Self> {
-        let peer = ClusterPeer::start(world, test, 1)?.pop().unwrap();
-        let ours = KuboDaemon::start_as(world, test, "ours", true)?;
-        Some(Self { peer, ours })
+    fn start(world: &'w World) -> Self {
+        let peer = ClusterPeer::start(world, 1).pop().unwrap();
+        let ours = KuboDaemon::start_as(world, "ours", true);
+        Self { peer, ours }
     }
 
     fn url(&self, folder: &str) -> String {
@@ -59,7 +59,7 @@ fn block(seed: u8, len: usize) -> Block {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn a_real_pinning_service_passes_the_conformance_suite() {
     let world = World::new();
-    let Some(service) = Service::start(&world, "pinning_service::conformance") else { return };
+    let service = Service::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicU64::new(0);
     let empty = || {
@@ -74,7 +74,7 @@ fn a_real_pinning_service_passes_the_conformance_suite() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn pinning_service_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(service) = Service::start(&world, "pinning_service::network") else { return };
+    let service = Service::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let proxy = Proxy::start(service.peer.service);
     let number = AtomicU64::new(0);
@@ -91,7 +91,7 @@ fn pinning_service_passes_conformance_on_bad_network() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn service_is_probed_through_its_gateway_not_kubo() {
     let world = World::new();
-    let Some(mut service) = Service::start(&world, "pinning_service::gateway") else { return };
+    let mut service = Service::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let (place, keeps) =
         (backend(&service.url("g")), backend(&format!("{}&keep=1", service.url("k"))));
@@ -135,9 +135,8 @@ fn service_is_probed_through_its_gateway_not_kubo() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn service_token_comes_from_file_and_stays_secret() {
     let world = World::new();
-    let test = "pinning_service::token";
-    let Some(peer) = ClusterPeer::start_guarded(&world, test, "cairn:hidden") else { return };
-    let Some(ours) = KuboDaemon::start_as(&world, test, "ours", true) else { return };
+    let peer = ClusterPeer::start_guarded(&world, "cairn:hidden");
+    let ours = KuboDaemon::start_as(&world, "ours", true);
     let service = Service { peer, ours };
     let bare = service.url("t");
     world.cairn(&["backend", "test", &bare]).fails(1, &["401", "auth=file:"]);
@@ -155,9 +154,8 @@ fn service_token_comes_from_file_and_stays_secret() {
 #[test]
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn volume_recovers_from_pinning_service() {
-    let test = "pinning_service::mount";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(mut service) = Service::start(&world, test) else { return };
+    let world = World::mountable();
+    let mut service = Service::start(&world);
     let url = format!("{}&id=service", service.url("volume"));
     let volume = Volume { world: &world, dir: world.path("volume") };
     let policy = "min=1,target=2,max=2,level=QUORUM";

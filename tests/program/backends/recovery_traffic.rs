@@ -27,8 +27,8 @@ fn recovery_reads_no_label_of_an_indexed_pack() {
     const FILES: usize = 600;
     // With a bandwidth limit the journal takes no new file, so each close writes a pack.
     for settings in ["&bandwidth=1GiB", "&bandwidth=1GiB&encrypt=1"] {
-        let Some(world) = World::mountable("recovery_traffic::index") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
+        let world = World::mountable();
+        let site = Site::start(&world, settings);
         let mount = site.mount();
         (0..FILES).for_each(|n| fs::write(mount.path(&n.to_string()), small_file(n)).unwrap());
         site.sync();
@@ -50,8 +50,8 @@ fn recovery_reads_no_label_of_an_indexed_pack() {
 fn refill_downloads_each_pack_once() {
     const FILES: usize = 1500;
     for settings in ["", "&encrypt=1"] {
-        let Some(world) = World::mountable("recovery_traffic::refill") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
+        let world = World::mountable();
+        let site = Site::start(&world, settings);
         site.volume.cairn(&["policy", "set", "min=2,target=2,wait_on=fsync"]).ok();
         let mount = site.mount();
         let large = Random::new(0x1234).bytes(20 * MIB);
@@ -77,8 +77,8 @@ fn refill_downloads_each_pack_once() {
 
 #[test]
 fn fsync_does_not_wait_for_the_refill() {
-    let Some(world) = World::mountable("recovery_traffic::fsync") else { return };
-    let Some(site) = Site::start(&world, "&id=s3") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "&id=s3");
     let mount = site.mount();
     let mut data = Random::new(1).bytes(128 * MIB);
     fs::write(mount.path("database"), &data).unwrap();

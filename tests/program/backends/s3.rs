@@ -14,7 +14,7 @@ use cairnfs::backends::{
 use cairnfs::types::{Block, Cid, cid};
 
 use crate::support::{
-    Proxy, S3Implementation, S3Server, SECRET, World, all_read, open_with_retries, skip,
+    Proxy, S3Implementation, S3Server, SECRET, World, all_read, cannot_run, open_with_retries,
     wait_until, write_files,
 };
 
@@ -37,19 +37,18 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Calls `run` for each installed server under test.
-fn with_each(test: &str, run: impl Fn(&World, S3Server)) {
+fn with_each(run: impl Fn(&World, S3Server)) {
     for software in S3Implementation::under_test() {
         let world = World::new();
-        if let Some(store) = S3Server::start_with(&world, software, test, None) {
-            eprintln!("{software:?}");
-            run(&world, store);
-        }
+        let store = S3Server::start_with(&world, software, None);
+        eprintln!("{software:?}");
+        run(&world, store);
     }
 }
 
 #[test]
 fn s3_stores_pass_conformance() {
-    with_each("s3::conformance", |_, store| {
+    with_each(|_, store| {
         let count = AtomicU32::new(0);
         for more in ["", "&packs=0", "&checksum=md5", "&conditional=0&checksum=none"] {
             let make = || {
@@ -71,7 +70,7 @@ fn s3_stores_pass_conformance() {
 
 #[test]
 fn s3_passes_conformance_on_bad_network() {
-    with_each("s3::network", |_, store| {
+    with_each(|_, store| {
         let proxy = Proxy::start(store.port());
         let count = AtomicU32::new(0);
         let make = || {
@@ -92,7 +91,7 @@ fn s3_passes_conformance_on_bad_network() {
 
 #[test]
 fn s3_paginates_list_count_and_delete() {
-    with_each("s3::pages", |_, store| {
+    with_each(|_, store| {
         wait(async {
             let place = opened(&store.url("many", "&packs=0&capacity=100kB"), true);
             let blocks: Vec<Block> = (0..1100).map(|n| block(n, 40)).collect();
@@ -126,7 +125,7 @@ fn s3_paginates_list_count_and_delete() {
 
 #[test]
 fn repacking_keeps_live_blocks_readable() {
-    with_each("s3::repacked", |_, store| {
+    with_each(|_, store| {
         wait(async {
             let place = opened(&store.url("packs", ""), true);
             let blocks: Vec<Block> = (0..240).map(|n| block(n, 100_000 + n as usize)).collect();
@@ -164,7 +163,7 @@ fn repacking_keeps_live_blocks_readable() {
 
 #[test]
 fn bad_copy_is_overwritten_and_name_races_are_detected() {
-    with_each("s3::copies", |world, store| {
+    with_each(|world, store| {
         wait(async {
             let url = store.url("p", "&packs=0");
             let (one, two) = (opened(&url, true), opened(&url, true));
@@ -198,7 +197,7 @@ fn bad_copy_is_overwritten_and_name_races_are_detected() {
 
 #[test]
 fn wiped_bucket_is_not_trusted_for_absence() {
-    with_each("s3::place", |_, store| {
+    with_each(|_, store| {
         wait(async {
             let url = store.url("p", "");
             let error = open(&BackendSpec::parse(&url, &[]).unwrap(), false).err().unwrap();
@@ -238,7 +237,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
 
 #[test]
 fn backend_test_reports_failures_without_secrets() {
-    with_each("s3::verb", |world, mut store| {
+    with_each(|world, mut store| {
         let url = store.url("t", "");
         opened(&url, true);
         let told = world.cairn(&["backend", "test", &url]).ok().stdout;
@@ -315,10 +314,8 @@ fn has_secret(dir: &Path) -> Option<PathBuf> {
 #[test]
 fn volume_survives_s3_outage_and_recovers_from_it() {
     for software in S3Implementation::under_test() {
-        let Some(world) = World::mountable("s3::volume") else { return };
-        let Some(mut store) = S3Server::start_with(&world, software, "s3::volume", None) else {
-            continue;
-        };
+        let world = World::mountable();
+        let mut store = S3Server::start_with(&world, software, None);
         let url = store.url("volumes", "&id=s3");
         let volume = world.volume(&[], "min=2,target=2,max=3");
         volume.cairn(&["backend", "add", &url]).ok();
@@ -369,10 +366,8 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
 #[test]
 fn stale_listing_causes_no_loss_or_false_copy() {
     for software in S3Implementation::under_test() {
-        let Some(world) = World::mountable("s3::old_listings") else { return };
-        let Some(store) = S3Server::start_with(&world, software, "s3::old_listings", None) else {
-            continue;
-        };
+        let world = World::mountable();
+        let store = S3Server::start_with(&world, software, None);
         let proxy = Proxy::counting(store.port());
         let url = store.url_by(proxy.port(), "old", "&id=s3");
         let volume = world.volume_on(&[url], "min=1,target=2,max=2");
@@ -414,7 +409,7 @@ fn stale_listing_causes_no_loss_or_false_copy() {
 
 #[test]
 fn copied_bucket_works_as_directory_backend() {
-    with_each("s3::copied", |_, store| {
+    with_each(|_, store| {
         wait(async {
             let place = opened(&store.url("p", ""), true);
             let blocks = [block(1, 10), block(2, 5000), Block::raw(Bytes::new())];
@@ -472,13 +467,10 @@ pub fn certificates(dir: &Path) -> Option<(PathBuf, PathBuf, PathBuf)> {
 fn private_certificate_requires_its_ca() {
     let world = World::new();
     let Some((cert, key, ca)) = certificates(&world.make_dir("tls")) else {
-        return skip("s3::tls", "openssl cannot be run");
+        cannot_run("openssl cannot be run");
     };
     let tls = Some((cert, key));
-    let Some(store) = S3Server::start_with(&world, S3Implementation::primary(), "s3::tls", tls)
-    else {
-        return;
-    };
+    let store = S3Server::start_with(&world, S3Implementation::primary(), tls);
     let url = store.url("p", "");
     let error = open(&BackendSpec::parse(&url, &[]).unwrap(), true).err().unwrap();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
@@ -489,10 +481,8 @@ fn private_certificate_requires_its_ca() {
 #[test]
 fn foreign_bucket_is_adopted_in_place() {
     for software in S3Implementation::under_test() {
-        let Some(world) = World::mountable("s3::as_is") else { return };
-        let Some(store) = S3Server::start_with(&world, software, "s3::as_is", None) else {
-            continue;
-        };
+        let world = World::mountable();
+        let store = S3Server::start_with(&world, software, None);
         let volume = world.volume(&["b"], "min=1,target=2,max=3");
         let mount = volume.mount();
         write_files(&mount.at, 0..FILES);
@@ -531,10 +521,7 @@ fn foreign_bucket_is_adopted_in_place() {
 #[test]
 fn small_pack_is_not_stored_in_the_cold_class() {
     let world = World::new();
-    let Some(server) = S3Server::start_with(&world, S3Implementation::Minio, "s3::class", None)
-    else {
-        return;
-    };
+    let server = S3Server::start_with(&world, S3Implementation::Minio, None);
     // MinIO refuses this class, which shows the requests that name it.
     let backend = opened(&server.url("p", "&storage_class=GLACIER_IR"), true);
     let bridge = cairnfs::runtime::Bridge::start(2).unwrap();

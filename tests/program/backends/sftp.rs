@@ -18,7 +18,7 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    Sshd, Volume, World, all_read, detach, open_with_retries, skip, wait_until, write_files,
+    Sshd, Volume, World, all_read, cannot_run, detach, open_with_retries, wait_until, write_files,
 };
 
 fn opened(url: &str, create: bool) -> Result<Arc<dyn Backend>, BackendError> {
@@ -132,7 +132,7 @@ fn carry(
 #[test]
 fn a_folder_behind_openssh_passes_the_conformance_suite() {
     let world = World::new();
-    let Some(server) = Sshd::start(&world, "sftp::conformance") else { return };
+    let server = Sshd::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicUsize::new(0);
     let empty = || {
@@ -146,7 +146,7 @@ fn a_folder_behind_openssh_passes_the_conformance_suite() {
 #[test]
 fn sftp_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(server) = Sshd::start(&world, "sftp::network") else { return };
+    let server = Sshd::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let proxy = FaultyProxy::to(server.port());
     let number = AtomicUsize::new(0);
@@ -165,7 +165,7 @@ fn sftp_passes_conformance_on_bad_network() {
 #[test]
 fn sftp_layout_matches_directory_backend() {
     let world = World::new();
-    let Some(server) = Sshd::start(&world, "sftp::directory") else { return };
+    let server = Sshd::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let (far, path) = (backend(&server.url("place")), world.path("place"));
     let near = backend(path.to_str().unwrap());
@@ -243,8 +243,7 @@ fn sftp_layout_matches_directory_backend() {
 #[test]
 fn login_failure_reports_cause() {
     let world = World::new();
-    let test = "sftp::refused";
-    let Some(server) = Sshd::start(&world, test) else { return };
+    let server = Sshd::start(&world);
     let says = |url: &str, hint: &str| {
         world.cairn(&["backend", "test", url]).fails(1, &[hint]);
     };
@@ -268,9 +267,9 @@ fn login_failure_reports_cause() {
     let run = world.cairn(&["backend", "test", &server.url("tried")]).ok();
     assert!(run.stdout.contains("presence"), "{run:?}");
     drop(server);
-    let Some(other) = Sshd::start_with(&world, test, "other /bin/false") else { return };
+    let other = Sshd::start_with(&world, "other /bin/false");
     says(&other.url("x"), "Subsystem sftp");
-    let Some(other) = Sshd::start_with(&world, test, "sftp /bin/cat") else { return };
+    let other = Sshd::start_with(&world, "sftp /bin/cat");
     says(&other.url("x"), "cannot reach");
 }
 
@@ -294,12 +293,10 @@ impl Drop for Disk {
 #[test]
 fn full_and_read_only_remote_disks_are_distinguished() {
     let world = World::new();
-    let test = "sftp::full";
-    let Some(server) = Sshd::start(&world, test) else { return };
+    let server = Sshd::start(&world);
     let disk = Disk(world.make_dir("disk"));
     if !disk.mount("size=6m") {
-        skip(test, "a tmpfs cannot be mounted");
-        return;
+        cannot_run("a tmpfs cannot be mounted");
     }
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&server.url("disk"));
@@ -319,9 +316,8 @@ fn full_and_read_only_remote_disks_are_distinguished() {
 
 #[test]
 fn volume_survives_sftp_outage_and_recovers_from_it() {
-    let test = "sftp::volume";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(mut server) = Sshd::start(&world, test) else { return };
+    let world = World::mountable();
+    let mut server = Sshd::start(&world);
     let url = format!("{}&id=nas", server.url("store"));
     let volume = Volume { world: &world, dir: world.path("volume") };
     let text = volume.text();

@@ -98,7 +98,7 @@ pub(super) fn assert_block_crosses_the_line_once(url: &str, line: &SlowLine) {
 #[test]
 fn s3_transfers_outlast_the_call_deadline() {
     let world = World::new();
-    let Some(s3) = S3Server::start(&world, "slow_lines::s3") else { return };
+    let s3 = S3Server::start(&world);
     let line = SlowLine::to(s3.port());
     assert_block_crosses_the_line_once(&s3.url_by(line.port, "p", ""), &line);
 }
@@ -106,15 +106,15 @@ fn s3_transfers_outlast_the_call_deadline() {
 #[test]
 fn sftp_transfers_outlast_the_call_deadline() {
     let world = World::new();
-    let Some(sshd) = Sshd::start(&world, "slow_lines::sftp") else { return };
+    let sshd = Sshd::start(&world);
     let line = SlowLine::to(sshd.port());
     assert_block_crosses_the_line_once(&sshd.url_by(line.port, "p"), &line);
 }
 
 #[test]
 fn volume_is_recovered_through_a_slow_login() {
-    let Some(world) = World::mountable("slow_lines::login") else { return };
-    let Some(sshd) = Sshd::start(&world, "slow_lines::login") else { return };
+    let world = World::mountable();
+    let sshd = Sshd::start(&world);
     let url = sshd.url("p");
     let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2");
     let mount = volume.mount();
@@ -139,15 +139,15 @@ struct Site<'w> {
 }
 
 impl<'w> Site<'w> {
-    fn start(world: &'w World, setting: &str) -> Option<Self> {
-        let server = S3Server::start(world, "slow_lines::volume")?;
+    fn start(world: &'w World, setting: &str) -> Self {
+        let server = S3Server::start(world);
         let line = SlowLine::to(server.port());
         line.set_fast(true);
         let url = server.url_by(line.port, "p", "");
         let policy = "min=2,target=2,wait_on=fsync,on_degraded=fail";
         let volume = world.volume_on(std::slice::from_ref(&url), policy);
         volume.set(&[setting]);
-        Some(Self { volume, line, url, server })
+        Self { volume, line, url, server }
     }
 
     /// Occupies every worker with an upload that takes minutes.
@@ -173,8 +173,8 @@ impl<'w> Site<'w> {
 
 #[test]
 fn sync_outlasts_the_level_deadline_also_after_failures() {
-    let Some(world) = World::mountable("slow_lines::sync") else { return };
-    let Some(mut site) = Site::start(&world, "replication.level_deadline_s=8") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world, "replication.level_deadline_s=8");
     let mount = site.volume.mount();
     site.line.set_fast(false);
     let data = Random::new(1).bytes(BLOCK_BYTES + 1);
@@ -194,8 +194,8 @@ fn sync_outlasts_the_level_deadline_also_after_failures() {
 
 #[test]
 fn fsync_of_a_small_file_passes_the_uploads_in_flight() {
-    let Some(world) = World::mountable("slow_lines::express") else { return };
-    let Some(site) = Site::start(&world, "replication.level_deadline_s=45") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "replication.level_deadline_s=45");
     let mount = site.volume.mount();
     site.begin_backlog(&mount);
     let data = Random::new(1).bytes(20_000);
@@ -211,8 +211,8 @@ fn fsync_of_a_small_file_passes_the_uploads_in_flight() {
 
 #[test]
 fn database_stays_in_the_journal_during_a_backlog() {
-    let Some(world) = World::mountable("slow_lines::database") else { return };
-    let Some(site) = Site::start(&world, "commit.replicate_open_s=1") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "commit.replicate_open_s=1");
     let mount = site.volume.mount();
     let mut data = Random::new(1).bytes(2 * BLOCK_BYTES);
     fs::write(mount.path("database"), &data).unwrap();
@@ -231,7 +231,7 @@ fn database_stays_in_the_journal_during_a_backlog() {
 
 #[test]
 fn upload_limit_holds_up_no_fsync_and_can_be_lifted_within_a_file() {
-    let Some(world) = World::mountable("slow_lines::limit") else { return };
+    let world = World::mountable();
     let url = format!("{}&bandwidth=2KiB", world.backend_url("b"));
     let volume = world.volume_on(&[url], "min=2,target=2,wait_on=fsync,on_degraded=fail");
     let mount = volume.mount();
@@ -249,8 +249,8 @@ fn upload_limit_holds_up_no_fsync_and_can_be_lifted_within_a_file() {
 
 #[test]
 fn read_does_not_share_the_line_with_a_whole_refill() {
-    let Some(world) = World::mountable("slow_lines::refill") else { return };
-    let Some(site) = Site::start(&world, "replication.level_deadline_s=45") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "replication.level_deadline_s=45");
     let mount = site.volume.mount();
     let data = Random::new(1).bytes(40 * BLOCK_BYTES);
     fs::write(mount.path("video"), &data).unwrap();
@@ -275,7 +275,7 @@ fn read_does_not_share_the_line_with_a_whole_refill() {
 
 #[test]
 fn sync_shows_the_bytes_of_a_long_upload() {
-    let Some(world) = World::mountable("slow_lines::progress") else { return };
+    let world = World::mountable();
     let url = format!("{}&bandwidth=512KiB", world.backend_url("b"));
     let volume = world.volume_on(&[url], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();

@@ -12,8 +12,8 @@ use reqwest::Method;
 
 use crate::backends::s3::certificates;
 use crate::support::{
-    HttpMount, Proxy, Run, World, all_read, content, free_port, http_client, open_with_retries,
-    run, skip, token, wait_until, write_files,
+    HttpMount, Proxy, Run, World, all_read, cannot_run, content, free_port, http_client,
+    open_with_retries, run, token, wait_until, write_files,
 };
 
 const TOKEN: &str = "0123456789-token-of-a-test";
@@ -111,7 +111,7 @@ impl Drop for Node<'_> {
 
 #[test]
 fn three_nodes_replicate_and_dead_node_rejoins() {
-    let Some(world) = World::mountable("storage_nodes::three") else { return };
+    let world = World::mountable();
     let mut nodes = ["n1", "n2", "n3"].map(|name| Node::start(&world, name));
     let urls = [nodes[0].url(), nodes[1].url(), nodes[2].url()];
     let volume = world.volume_on(&urls, "min=2,target=4,max=4");
@@ -180,8 +180,7 @@ fn node_passes_conformance_on_bad_network() {
 fn node_uses_tls_and_rejects_unknown_clients() {
     let world = World::new();
     let Some(tls) = certificates(&world.make_dir("tls")) else {
-        skip("storage_nodes::tls", "openssl is not installed");
-        return;
+        cannot_run("openssl is not installed");
     };
     let node = Node::start_with(&world, "n1", Some(tls));
     let test = |url: &str| -> Run { world.cairn(&["backend", "test", url]) };
@@ -209,10 +208,9 @@ fn node_uses_tls_and_rejects_unknown_clients() {
 
 #[test]
 fn node_car_opens_in_other_tools() {
-    let Some(world) = World::mountable("storage_nodes::car") else { return };
+    let world = World::mountable();
     if Command::new("ipfs-car").arg("--version").output().is_err() {
-        skip("storage_nodes::car", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
-        return;
+        cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     }
     let node = Node::start(&world, "n2");
     let volume = world.volume_on(&[node.url()], "min=2,target=2,max=2");
@@ -240,7 +238,7 @@ fn node_car_opens_in_other_tools() {
 
 #[test]
 fn nodes_are_listed_queried_and_recovered_over_http() {
-    let Some(world) = World::mountable("storage_nodes::http") else { return };
+    let world = World::mountable();
     let mut node = Node::start(&world, "n1");
     let volume = world.volume(&["b"], "min=1,target=2");
     volume.cairn(&["backend", "add", &node.url()]).ok();

@@ -8,7 +8,7 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::Block;
 
 use crate::backends::s3::certificates;
-use crate::support::{ClusterPeer, DavKind, DavServer, KuboDaemon, TlsFront, World, skip};
+use crate::support::{ClusterPeer, DavKind, DavServer, KuboDaemon, TlsFront, World, cannot_run};
 
 /// Asserts that `url` is trusted with its CA (`ca=`), and rejected with a hint if the CA is missing
 /// or different.
@@ -38,21 +38,20 @@ fn is_trusted_by_its_authority_only(url: &str, ca: &Path, other: &Path) {
 #[test]
 fn kubo_tls_requires_its_ca() {
     let world = World::new();
-    let test = "tls::kubo";
     let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
     let [Some((cert, key, ca)), Some((_, _, other))] = made else {
-        return skip(test, "openssl cannot be run");
+        cannot_run("openssl cannot be run");
     };
-    let Some(kubo) = KuboDaemon::start(&world, test) else { return };
-    let Some(front) = TlsFront::start(&world, test, kubo.port(), &cert, &key) else { return };
+    let kubo = KuboDaemon::start(&world);
+    let front = TlsFront::start(&world, kubo.port(), &cert, &key);
     let url = format!("ipfs+https://127.0.0.1:{}/tls?durable=1", front.port());
     is_trusted_by_its_authority_only(&url, &ca, &other);
 }
 
 #[test]
 fn self_signed_certificate_is_trusted_as_curl_trusts_it() {
-    let (world, test) = (World::new(), "tls::self_signed");
-    let Some(server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
+    let world = World::new();
+    let server = DavServer::start(&world, DavKind::Rclone);
     let make = |name: &str, subject: &str| {
         let words = format!(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout {name}.key -out {name}.pem -subj {subject}"
@@ -68,7 +67,7 @@ fn self_signed_certificate_is_trusted_as_curl_trusts_it() {
         ("unnamed", "/CN=nas", false),
     ] {
         let (cert, key) = make(name, subject);
-        let Some(front) = TlsFront::start(&world, test, server.port(), &cert, &key) else { return };
+        let front = TlsFront::start(&world, server.port(), &cert, &key);
         let url = server.url_by(front.port(), name, "").replacen("webdav:", "webdavs:", 1);
         for (ca, expected) in [(&cert, is_trusted), (&stranger, false)] {
             let (ca, address) =
@@ -89,15 +88,14 @@ fn self_signed_certificate_is_trusted_as_curl_trusts_it() {
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_tls_requires_its_ca() {
     let world = World::new();
-    let test = "tls::cluster";
     let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
     let [Some((cert, key, ca)), Some((_, _, other))] = made else {
-        return skip(test, "openssl cannot be run");
+        cannot_run("openssl cannot be run");
     };
-    let Some(peers) = ClusterPeer::start(&world, test, 1) else { return };
-    let front = |port: u16| TlsFront::start(&world, test, port, &cert, &key);
-    let Some(by_kubo) = front(peers[0].kubo.port()) else { return };
-    let Some(by_rest) = front(peers[0].port) else { return };
+    let peers = ClusterPeer::start(&world, 1);
+    let front = |port: u16| TlsFront::start(&world, port, &cert, &key);
+    let by_kubo = front(peers[0].kubo.port());
+    let by_rest = front(peers[0].port);
     let url = format!(
         "ipfs-cluster+https://127.0.0.1:{}/tls?durable=1&kubo=ipfs%2Bhttps://127.0.0.1:{}",
         by_rest.port(),

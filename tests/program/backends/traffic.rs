@@ -21,8 +21,8 @@ pub(crate) struct Site<'w> {
 }
 
 impl<'w> Site<'w> {
-    pub fn start(world: &'w World, settings: &str) -> Option<Self> {
-        let server = S3Server::start(world, "traffic")?;
+    pub fn start(world: &'w World, settings: &str) -> Self {
+        let server = S3Server::start(world);
         let proxy = Proxy::counting(server.port());
         let url = server.url_by(proxy.port(), "p", settings);
         let volume = world.folder("volume");
@@ -32,7 +32,7 @@ impl<'w> Site<'w> {
         }
         // The number of periodic checkpoints would depend on the machine's speed.
         volume.set(&["checkpoint.delta_interval_s=3600"]);
-        Some(Self { volume, proxy, url, server })
+        Self { volume, proxy, url, server }
     }
 
     /// Mounts, and gets the session's first checkpoint out of the way.
@@ -75,8 +75,8 @@ fn commit_rows(world: &World, count: usize) {
 
 #[test]
 fn sqlite_commit_costs_one_small_request() {
-    let Some(world) = World::mountable("traffic::sqlite") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let _mount = site.mount();
     let traffic = site.proxy.measure(|| {
         commit_rows(&world, 100);
@@ -87,7 +87,7 @@ fn sqlite_commit_costs_one_small_request() {
 
 #[test]
 fn sqlite_commits_leave_no_garbage_in_a_directory() {
-    let Some(world) = World::mountable("traffic::space") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     commit_rows(&world, 300);
     mount.umount().ok();
@@ -97,8 +97,8 @@ fn sqlite_commits_leave_no_garbage_in_a_directory() {
 
 #[test]
 fn small_files_cost_a_request_each_and_are_read_together() {
-    let Some(world) = World::mountable("traffic::small") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let mount = site.mount();
     let content = |n: usize| Random::new(n as u64 + 1).bytes(500 + n * 7919 % 20_000);
     let written = site.proxy.measure(|| {
@@ -116,8 +116,8 @@ fn small_files_cost_a_request_each_and_are_read_together() {
 
 #[test]
 fn stream_is_uploaded_once_in_packs_and_not_read_back() {
-    let Some(world) = World::mountable("traffic::stream") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let (mount, filler) = (site.mount(), Random::new(1).bytes(MIB - 4));
     let leaf = |n: u32| [&n.to_le_bytes()[..], &filler].concat();
     let written = site.proxy.measure(|| {
@@ -141,8 +141,8 @@ fn stream_is_uploaded_once_in_packs_and_not_read_back() {
 #[test]
 fn photo_is_one_pack() {
     for settings in ["", "&encrypt=1"] {
-        let Some(world) = World::mountable("traffic::photos") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
+        let world = World::mountable();
+        let site = Site::start(&world, settings);
         let mount = site.mount();
         let photo = |n: u64| Random::new(n + 1).bytes(3_000_000);
         let objects =
@@ -161,8 +161,8 @@ fn photo_is_one_pack() {
 
 #[test]
 fn root_is_read_without_the_leaves_beside_it() {
-    let Some(world) = World::mountable("traffic::root") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let mount = site.mount();
     fs::write(mount.path("photo"), Random::new(1).bytes(1_900_000)).unwrap();
     let info = world.cairn(&["--json", "info", &mount.text("photo")]).ok().json();
@@ -179,8 +179,8 @@ fn root_is_read_without_the_leaves_beside_it() {
 #[test]
 fn status_shows_the_bytes_in_the_bucket() {
     for settings in ["", "&packs=0", "&encrypt=1"] {
-        let Some(world) = World::mountable("traffic::used") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
+        let world = World::mountable();
+        let site = Site::start(&world, settings);
         let assert_status_is_true = || {
             let used = site.volume.status()["backends"][1]["used_bytes"].as_u64().unwrap();
             let stored: u64 = site.server.objects("p").iter().map(|(_, len)| len).sum();
@@ -202,8 +202,8 @@ fn status_shows_the_bytes_in_the_bucket() {
 
 #[test]
 fn month_counts_the_requests_that_were_sent() {
-    let Some(world) = World::mountable("traffic::month") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let mount = site.mount();
     let month = |key: &str| site.volume.status()["backends"][1]["month"][key].as_u64().unwrap();
     let requests_before = month("requests");
@@ -229,8 +229,8 @@ fn month_counts_the_requests_that_were_sent() {
 
 #[test]
 fn upload_limit_keeps_small_edits_in_the_journal() {
-    let Some(world) = World::mountable("traffic::limited_edits") else { return };
-    let Some(site) = Site::start(&world, "&bandwidth=100MiB") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "&bandwidth=100MiB");
     let mount = site.mount();
     let mut image = Random::new(1).bytes(16 * MIB);
     fs::write(mount.path("image"), &image).unwrap();
@@ -255,8 +255,8 @@ fn concurrent_syncs_of_an_image_stay_in_the_journal() {
     const PAGE: usize = 4096;
     const THREADS: usize = 4;
     const ROUNDS: usize = 64;
-    let Some(world) = World::mountable("traffic::concurrent_syncs") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     site.volume.set(&["commit.replicate_open_s=3600"]);
     let mount = site.mount();
     let mut image = Random::new(1).bytes(ROUNDS * MIB);
@@ -287,8 +287,8 @@ fn concurrent_syncs_of_an_image_stay_in_the_journal() {
 
 #[test]
 fn dead_packs_are_deleted_unread() {
-    let Some(world) = World::mountable("traffic::dead_packs") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     let mount = site.mount();
     fs::write(mount.path("large"), Random::new(1).bytes(32 * MIB)).unwrap();
     site.sync();
@@ -305,8 +305,8 @@ fn dead_packs_are_deleted_unread() {
 
 #[test]
 fn small_changes_upload_no_base_checkpoint() {
-    let Some(world) = World::mountable("traffic::trickle") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     site.volume.set(&["checkpoint.base_interval_s=1"]);
     site.volume.cairn(&["policy", "set", "min=2,target=2,wait_on=fsync"]).ok();
     let mount = site.mount();
@@ -334,8 +334,8 @@ fn small_changes_upload_no_base_checkpoint() {
 #[test]
 fn mount_does_not_upload_the_base_checkpoint_again() {
     for settings in ["", "&encrypt=1"] {
-        let Some(world) = World::mountable("traffic::remount") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
+        let world = World::mountable();
+        let site = Site::start(&world, settings);
         let mount = site.mount();
         let value = |n: u64| Random::new(n + 1).bytes(60_000);
         for n in 0..150 {
@@ -361,8 +361,8 @@ fn mount_does_not_upload_the_base_checkpoint_again() {
 #[test]
 fn scattered_writes_stay_in_the_journal() {
     const PAGE: usize = 4096;
-    let Some(world) = World::mountable("traffic::image") else { return };
-    let Some(site) = Site::start(&world, "") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "");
     site.volume.set(&["commit.interval_s=1", "commit.replicate_open_s=1"]);
     let mount = site.mount();
     let mut random = Random::new(1);
@@ -406,8 +406,8 @@ fn scattered_writes_stay_in_the_journal() {
 #[test]
 fn uploads_are_read_back_only_without_a_checksum_or_on_request() {
     for (settings, reads) in [("", false), ("&checksum=none", true), ("&scrub=full", true)] {
-        let Some(world) = World::mountable("traffic::read_back") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
+        let world = World::mountable();
+        let site = Site::start(&world, settings);
         let mount = site.mount();
         let traffic = site.proxy.measure(|| {
             fs::write(mount.path("file"), Random::new(1).bytes(3 * MIB)).unwrap();
@@ -419,8 +419,8 @@ fn uploads_are_read_back_only_without_a_checksum_or_on_request() {
 
 #[test]
 fn exhausted_scrub_budget_reads_no_data() {
-    let Some(world) = World::mountable("traffic::budget") else { return };
-    let Some(site) = Site::start(&world, "&checksum=none&scrub_budget=512KiB") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world, "&checksum=none&scrub_budget=512KiB");
     let mount = site.mount();
     let traffic = site.proxy.measure(|| {
         fs::write(mount.path("file"), Random::new(1).bytes(3 * MIB)).unwrap();

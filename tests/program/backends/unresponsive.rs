@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{PATIENCE, Volume, World, detach, skip, wait_until};
+use crate::support::{PATIENCE, Volume, World, cannot_run, detach, wait_until};
 
 /// A directory that can be made to hang.
 struct HangingDirectory {
@@ -17,10 +17,9 @@ struct HangingDirectory {
 }
 
 impl HangingDirectory {
-    fn new(world: &World, test: &str) -> Option<Self> {
+    fn new(world: &World) -> Self {
         if Command::new("bindfs").arg("--version").output().is_err() {
-            skip(test, "bindfs is not installed");
-            return None;
+            cannot_run("bindfs is not installed");
         }
         let (below, at) = (world.make_dir("below"), world.make_dir("hanging"));
         let mut command = Command::new("bindfs");
@@ -30,7 +29,7 @@ impl HangingDirectory {
             mounts.contains(&format!(" {} ", at.display()))
         };
         wait_until("bindfs is mounted", mounted);
-        Some(Self { bindfs, at })
+        Self { bindfs, at }
     }
 
     fn send(&self, signal: Signal) {
@@ -123,10 +122,29 @@ fn has_len(path: &Path, len: u64) -> bool {
 }
 
 #[test]
+fn sync_and_syncfs_return_immediately() {
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
+    let mount = volume(&world, "min=1,target=2,max=2", 3600).mount();
+    hanging.hang();
+    let write = ["dd", "if=/dev/urandom", "of=mnt/file", "bs=4096", "count=1", "conv=fsync"];
+    let mut children = KillOnDrop([start(&world, &write)]);
+    let writer = &mut children.0[0];
+    wait_until("the writer waits", || has_len(&mount.path("file"), 4096) && sleeps(writer));
+
+    world.run_ok("sync", &["--file-system", "mnt"]);
+    world.run_ok("sync", &[]);
+    assert!(writer.try_wait().unwrap().is_none(), "fsync still waits for the backend");
+
+    hanging.go_on();
+    assert!(ends_within(writer, PATIENCE).unwrap().success());
+    mount.umount().ok();
+}
+
+#[test]
 fn signal_interrupts_stuck_wait_and_keeps_data() {
-    let test = "unresponsive::a_signal_ends_what_waits";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let volume = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = volume.mount();
     let source = world.path("source");
@@ -184,7 +202,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
         assert!(ends_within(&mut child, PATIENCE).is_some(), "the child should exit on SIGINT");
         made.push((to, fs::read(&source).unwrap()));
     } else {
-        skip(test, "a pid namespace needs root");
+        cannot_run("a pid namespace needs root");
     }
     // An interrupted caller gets EINTR.
     let script = "import os, signal, sys\n\
@@ -220,9 +238,8 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
 #[test]
 fn blocked_closes_do_not_stall_other_calls() {
     const CLOSES: usize = 300;
-    let test = "unresponsive::waiting_closes_hold_up_nothing";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let volume = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = volume.mount();
     fs::write(mount.path("warm"), b"cached").unwrap();
@@ -261,9 +278,8 @@ fn blocked_closes_do_not_stall_other_calls() {
 
 #[test]
 fn stuck_read_is_interruptible_and_blocks_no_others() {
-    let test = "unresponsive::a_read_that_waits";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     let bytes: Vec<u8> =
@@ -315,9 +331,8 @@ fn stuck_read_is_interruptible_and_blocks_no_others() {
 
 #[test]
 fn stuck_directory_cid_is_interruptible_and_isolated() {
-    let test = "unresponsive::cids_of_directories_that_wait";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     fs::create_dir_all(mount.path("a/b")).unwrap();
@@ -394,9 +409,8 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
 fn blocked_writes_stay_within_memory_budget() {
     const WRITES: usize = 300;
     const BUDGET: u64 = 128 << 20;
-    let test = "unresponsive::writes_that_wait";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let config = lost.dir.join("cairn.toml");
     let text = fs::read_to_string(&config).unwrap();
@@ -461,9 +475,8 @@ fn blocked_writes_stay_within_memory_budget() {
 
 #[test]
 fn volume_works_with_stuck_backend_and_reports_it() {
-    let test = "unresponsive::a_volume_with_a_stuck_backend";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let volume = volume(&world, "min=1,target=2,max=2", 1);
     volume.cairn(&["backend", "add", &world.backend_url("good")]).ok();
     let mount = volume.mount();
@@ -510,9 +523,8 @@ fn volume_works_with_stuck_backend_and_reports_it() {
 
 #[test]
 fn recovery_and_mount_tolerate_dead_backend_mount() {
-    let test = "unresponsive::a_volume_is_recovered";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let volume = world.volume(&["hanging/b", "c"], "min=1,target=3,max=3");
     let mount = volume.mount();
     fs::write(mount.path("precious"), b"on all").unwrap();
@@ -540,9 +552,8 @@ fn recovery_and_mount_tolerate_dead_backend_mount() {
 
 #[test]
 fn stuck_readahead_does_not_block_local_reads() {
-    let test = "unresponsive::readahead";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     let names: Vec<String> = (0..40).map(|n| format!("cold-{n}")).collect();

@@ -12,8 +12,8 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    DAV_SECRET, DavKind, DavServer, Mounted, Proxy, Volume, World, all_read, http_client,
-    open_with_retries, skip, wait_until, write_files,
+    DAV_SECRET, DavKind, DavServer, Mounted, Proxy, Volume, World, all_read, cannot_run,
+    http_client, open_with_retries, wait_until, write_files,
 };
 
 fn opened(url: &str, create: bool) -> Arc<dyn Backend> {
@@ -28,19 +28,18 @@ fn block(seed: u32, len: usize) -> Block {
     Block::raw(seed.to_le_bytes().into_iter().cycle().take(len).collect::<Vec<u8>>().into())
 }
 
-fn with_each(test: &str, run: impl Fn(&World, DavServer<'_>, &Bridge)) {
+fn with_each(run: impl Fn(&World, DavServer<'_>, &Bridge)) {
     for kind in [DavKind::Rclone, DavKind::Apache, DavKind::Sabre] {
         let world = World::new();
-        if let Some(server) = DavServer::start(&world, kind, test) {
-            eprintln!("{kind:?}");
-            run(&world, server, &Bridge::start(2).unwrap());
-        }
+        let server = DavServer::start(&world, kind);
+        eprintln!("{kind:?}");
+        run(&world, server, &Bridge::start(2).unwrap());
     }
 }
 
 #[test]
 fn webdav_servers_pass_conformance() {
-    with_each("webdav::conformance", |_, server, bridge| {
+    with_each(|_, server, bridge| {
         let count = AtomicU32::new(0);
         for more in ["", "&packs=0"] {
             let make = || {
@@ -59,7 +58,7 @@ fn webdav_servers_pass_conformance() {
 #[test]
 fn webdav_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(server) = DavServer::start(&world, DavKind::Rclone, "webdav::network") else { return };
+    let server = DavServer::start(&world, DavKind::Rclone);
     let (bridge, proxy) = (Bridge::start(2).unwrap(), Proxy::start(server.port()));
     let count = AtomicU32::new(0);
     let make = || {
@@ -77,13 +76,12 @@ fn webdav_passes_conformance_on_bad_network() {
 
 #[test]
 fn refused_upload_hides_nothing_from_a_listing() {
-    let test = "webdav::aborted_listing";
     if !rustix::process::geteuid().is_root() {
-        return skip(test, "it needs root");
+        cannot_run("it needs root");
     }
     let world = World::new();
     let _disk = Mounted::new(&world, "dav", &["-t", "tmpfs", "-o", "size=1m", "tmpfs"]);
-    let Some(server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
+    let server = DavServer::start(&world, DavKind::Rclone);
     let bridge = Bridge::start(2).unwrap();
     let backend = opened(&server.url("p", ""), true);
     let cid = block(1, 50).cid;
@@ -105,7 +103,7 @@ fn refused_upload_hides_nothing_from_a_listing() {
 
 #[test]
 fn webdav_delete_survives_server_crash() {
-    with_each("webdav::head", |_, server, bridge| {
+    with_each(|_, server, bridge| {
         let url = server.url("p", "");
         let place = opened(&url, true);
         let blocks: Vec<Block> = (0..12).map(|n| block(n, 50)).collect();
@@ -130,7 +128,7 @@ fn webdav_delete_survives_server_crash() {
 
 #[test]
 fn webdav_first_writer_wins_and_space_is_reported() {
-    with_each("webdav::names", |_, server, bridge| {
+    with_each(|_, server, bridge| {
         let (one, two) = (opened(&server.url("n", ""), true), opened(&server.url("n", ""), true));
         assert_eq!(one.id(), two.id());
         for n in 0..10 {
@@ -154,9 +152,8 @@ fn webdav_first_writer_wins_and_space_is_reported() {
 
 #[test]
 fn volume_survives_webdav_outage_and_recovers_from_it() {
-    let test = "webdav::volume";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(mut server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
+    let world = World::mountable();
+    let mut server = DavServer::start(&world, DavKind::Rclone);
     let url = server.url("volume", "&id=dav");
     let says = |url: &str, hint: &str| {
         let run = world.cairn(&["backend", "test", url]).fails(1, &[hint]);

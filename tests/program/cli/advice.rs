@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::resources::full_disk::Disk;
 use crate::support::{
-    IDENTITY, Mount, Mounted, PATIENCE, Random, Run, Volume, World, run, skip, wait_until,
+    IDENTITY, Mount, Mounted, PATIENCE, Random, Run, Volume, World, cannot_run, run, wait_until,
     write_files,
 };
 
@@ -104,7 +104,7 @@ impl<'w> Site<'w> {
 
 #[test]
 fn too_few_backends() {
-    let Some(world) = World::mountable("advice::too_few") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &[], "");
     let mount = site.mount_with_file();
     paste(&world, &site.with_url(&site.fix("backend add"), "b")).ok();
@@ -124,7 +124,7 @@ fn too_few_backends() {
 
 #[test]
 fn policy_of_one_copy() {
-    let Some(world) = World::mountable("advice::one_copy") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=1,target=1,max=1");
     let _mount = site.mount_with_file();
     site.cured_by(&site.next_step("policy set"));
@@ -132,7 +132,7 @@ fn policy_of_one_copy() {
 
 #[test]
 fn cache_with_one_backend() {
-    let Some(world) = World::mountable("advice::cache") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "");
     let mount = site.volume.mount_with(&["--local-role", "cache", "--cache-size", "16MiB"]);
     world.run_ok("sh", &["-c", "head -c 24M /dev/urandom | tee original > mnt/large"]);
@@ -146,7 +146,7 @@ fn cache_with_one_backend() {
 
 #[test]
 fn paused_or_read_only() {
-    let Some(world) = World::mountable("advice::paused") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let mount = site.mount_with_file();
     let causes = [
@@ -167,7 +167,7 @@ fn paused_or_read_only() {
 
 #[test]
 fn unreachable_then_lost_backend() {
-    let Some(world) = World::mountable("advice::outage") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let mount = site.mount_with_file();
     site.wait_until_ok();
@@ -189,7 +189,7 @@ fn unreachable_then_lost_backend() {
 
 #[test]
 fn queued_while_unmounted() {
-    let Some(world) = World::mountable("advice::unmounted") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b", "c"], "");
     fs::rename(world.path("c"), world.path("unplugged")).unwrap();
     drop(site.mount_with_file());
@@ -201,9 +201,9 @@ fn queued_while_unmounted() {
 
 #[test]
 fn backend_that_is_not_independent() {
-    let Some(world) = World::mountable("advice::memory") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip("advice::memory", "mounting a tmpfs needs root");
+        cannot_run("mounting a tmpfs needs root");
     }
     let _memory = Mounted::new(&world, "memory", &["-t", "tmpfs", "tmpfs"]);
     let site = Site::new(&world, &[], "min=2,target=2");
@@ -214,7 +214,7 @@ fn backend_that_is_not_independent() {
 
 #[test]
 fn capacity_alarms() {
-    let Some(world) = World::mountable("advice::capacity") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let _mount = site.mount_with_file();
     let settings = [
@@ -233,7 +233,7 @@ fn capacity_alarms() {
 
 #[test]
 fn failed_schedule() {
-    let Some(world) = World::mountable("advice::schedule") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let _mount = site.mount_with_file();
     let target = world.text("usb");
@@ -242,7 +242,7 @@ fn failed_schedule() {
     assert!(site.volume.cairn(&["status"]).ok().stdout.contains("last backup"));
     fs::rename(&target, world.path("unplugged")).unwrap();
     wait_until("a run fails", || {
-        site.volume.cairn(&["schedule", "run", "usb"]);
+        site.volume.cairn(&["schedule", "run", "usb"]).may_fail();
         site.volume.alarm("schedule:usb").is_some()
     });
     let again = site.next_step("schedule run");
@@ -252,7 +252,7 @@ fn failed_schedule() {
 
 #[test]
 fn in_conflict_then_fenced() {
-    let Some(world) = World::mountable("advice::fenced") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     site.mount_with_file().umount().ok();
     let (second, _) = world.recover("b", "second");
@@ -277,7 +277,7 @@ fn in_conflict_then_fenced() {
     let (third, _) = world.recover("b", "third");
     let (new_owner, _) = third.mount_apart(&["--take-over"]);
     wait_until("the old owner is fenced", || {
-        site.volume.cairn(&["checkpoint", "--base"]);
+        site.volume.cairn(&["checkpoint", "--base"]).may_fail();
         site.volume.conditions().contains(&"fenced".to_owned())
     });
     new_owner.umount().ok();
@@ -289,7 +289,7 @@ fn in_conflict_then_fenced() {
 
 #[test]
 fn open_folder_and_dead_daemon() {
-    let Some(world) = World::mountable("advice::doctor") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let mount = site.mount_with_file();
     fs::set_permissions(&site.volume.dir, fs::Permissions::from_mode(0o755)).unwrap();
@@ -305,7 +305,7 @@ fn open_folder_and_dead_daemon() {
 
 #[test]
 fn hints_of_errors_and_notes() {
-    let Some(world) = World::mountable("advice::hints") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let mount = site.mount_with_file();
     let hint = |words: &[&str], verb| command_in(&site.volume.cairn(words).stderr, verb);
@@ -327,8 +327,8 @@ fn hints_of_errors_and_notes() {
 
 #[test]
 fn full_backend() {
-    let Some(world) = World::mountable("advice::full") else { return };
-    let Some(disk) = Disk::new("advice::full", &world, "b", 96) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "b", 96);
     fs::remove_dir(disk.at.join("lost+found")).unwrap();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     fs::write(disk.at.join("ballast"), vec![7; disk.free() as usize - (8 << 20)]).unwrap();
@@ -340,7 +340,7 @@ fn full_backend() {
 
 #[test]
 fn cost_above_the_ceiling() {
-    let Some(world) = World::mountable("advice::cost") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     site.volume.cairn(&["backend", "set", "b", "price_gb_month=1000"]).ok();
     site.volume.set(&["capacity.cost_ceiling=0.01"]);
@@ -351,7 +351,7 @@ fn cost_above_the_ceiling() {
 
 #[test]
 fn missing_key() {
-    let Some(world) = World::mountable("advice::key") else { return };
+    let world = World::mountable();
     let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
     let site = Site { world: &world, volume };
     site.mount_with_file().umount().ok();
@@ -362,14 +362,14 @@ fn missing_key() {
 
 #[test]
 fn failed_recovery_check() {
-    let Some(world) = World::mountable("advice::recovery_check") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     let _mount = site.mount_with_file();
     site.wait_until_ok();
     let newer_format = r#"cp b/packs/head intact; line='{"format":99}'
         { echo "$line"; printf %s "$line" | sha256sum | cut -c-64; } > b/packs/head"#;
     world.run_ok("sh", &["-ec", newer_format]);
-    site.volume.cairn(&["heal"]);
+    site.volume.cairn(&["heal"]).may_fail();
     let heal = site.suggested(&["status"], "Fix the cause", "heal");
     fs::copy(world.path("intact"), world.path("b/packs/head")).unwrap();
     site.cured_by(&heal);
@@ -377,7 +377,7 @@ fn failed_recovery_check() {
 
 #[test]
 fn unreadable_files() {
-    let Some(world) = World::mountable("advice::unreadable") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b", "c"], "min=2,target=2,exclude=c");
     site.mount_with_file().umount().ok();
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
@@ -392,7 +392,7 @@ fn unreadable_files() {
 
 #[test]
 fn follower_that_is_behind() {
-    let Some(world) = World::mountable("advice::follower") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, &["b"], "min=2,target=2");
     site.mount_with_file().umount().ok();
     let site = Site { world: &world, volume: world.folder("the follower") };

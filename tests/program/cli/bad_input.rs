@@ -46,10 +46,7 @@ fn unknown_values_list_valid_choices() {
 
 #[test]
 fn a_second_mount_is_refused_with_the_holders_pid() {
-    let Some(world) = World::mountable("bad_input::a_second_mount_is_refused_with_the_holders_pid")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::create_dir(world.path("other")).unwrap();
     let message =
@@ -61,9 +58,7 @@ fn a_second_mount_is_refused_with_the_holders_pid() {
 
 #[test]
 fn nested_locations_are_refused() {
-    let Some(world) = World::mountable("bad_input::nested_locations_are_refused") else {
-        return;
-    };
+    let world = World::mountable();
     fs::create_dir(world.path("mnt")).unwrap();
     std::os::unix::fs::symlink(world.path("mnt"), world.path("alias")).unwrap();
     let inside = world.text("alias/backend");
@@ -79,11 +74,7 @@ fn nested_locations_are_refused() {
 
 #[test]
 fn read_only_backend_is_reported_and_others_continue() {
-    let Some(world) =
-        World::mountable("bad_input::read_only_backend_is_reported_and_others_continue")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let (b, c) = (world.backend_url("b"), format!("{}&read_only=1", world.backend_url("c")));
     // Initialize the backend from a volume that has write access.
     world.cairn_ok(&[
@@ -102,10 +93,7 @@ fn read_only_backend_is_reported_and_others_continue() {
 
 #[test]
 fn on_degraded_fail_returns_error_and_keeps_data() {
-    let Some(world) = World::mountable("bad_input::on_degraded_fail_returns_error_and_keeps_data")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.folder("volume").mount_with(&["-o", "on_degraded=fail"]);
     let mut file = fs::File::create(mount.path("file")).unwrap();
     std::io::Write::write_all(&mut file, b"x").unwrap();
@@ -117,10 +105,7 @@ fn on_degraded_fail_returns_error_and_keeps_data() {
 
 #[test]
 fn backends_and_policies_change_while_mounted() {
-    let Some(world) = World::mountable("bad_input::backends_and_policies_change_while_mounted")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let b = world.backend_url("b");
     let mount = world.folder("volume").mount_with(&["--backend", &b]);
     fs::write(mount.path("file"), b"x").unwrap();

@@ -24,7 +24,7 @@ fn expect(volume: &Volume<'_>, check: &str, outcome: &str, fix: &str) {
 
 #[test]
 fn doctor_names_each_fault_and_its_fix() {
-    let Some(world) = World::mountable("doctor::faults") else { return };
+    let world = World::mountable();
     assert!(world.cairn_ok(&["doctor"]).contains("only this machine was checked"));
     let missing = world.cairn(&["doctor", "--volume", "missing"]);
     assert!(missing.code == 1 && missing.stdout.contains("PROBLEM"), "{}", missing.stdout);

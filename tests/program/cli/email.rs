@@ -9,7 +9,7 @@ use std::process::{Child, Stdio};
 use serde_json::{Value, json};
 
 use crate::backends::s3::certificates;
-use crate::support::{Volume, World, skip, wait_until};
+use crate::support::{Volume, World, cannot_run, wait_until};
 
 const PYTHON: &str = "/usr/bin/python3";
 /// The password. Tests search output for it to detect leaked secrets.
@@ -29,14 +29,13 @@ struct SmtpServer {
 }
 
 impl SmtpServer {
-    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
-    fn start(world: &World, test: &str) -> Option<Self> {
+    /// Starts the server.
+    fn start(world: &World) -> Self {
         let import = world.command(PYTHON).args(["-c", "import aiosmtpd"]).output();
         let is_installed = import.is_ok_and(|output| output.status.success());
         let Some((cert, key, ca)) = certificates(&world.make_dir("tls")).filter(|_| is_installed)
         else {
-            skip(test, "aiosmtpd or openssl is missing (apt-get install python3-aiosmtpd openssl)");
-            return None;
+            cannot_run("aiosmtpd or openssl is missing (apt-get install python3-aiosmtpd openssl)");
         };
         let (mailbox, secret) = (world.path("mailbox"), world.path("password"));
         fs::write(&secret, format!("{PASSWORD}\n")).unwrap();
@@ -49,7 +48,7 @@ impl SmtpServer {
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut ports).unwrap();
         let ports: Vec<&str> = ports.split_whitespace().collect();
         let smtp = |scheme: &str, n: usize| format!("smtp = '{scheme}://127.0.0.1:{}'", ports[n]);
-        Some(Self {
+        Self {
             child,
             mailbox,
             plain: smtp("smtp", 0),
@@ -57,7 +56,7 @@ impl SmtpServer {
             implicit: smtp("smtps", 2),
             ca: format!("ca = '{}'", ca.display()),
             login: format!("user = 'cairn'\npassword = 'file:{}'", secret.display()),
-        })
+        }
     }
 
     fn messages(&self) -> Vec<Value> {
@@ -87,7 +86,7 @@ fn add_hook(volume: &Volume<'_>, to: &[&str], keys: &[&str]) {
 #[test]
 fn test_alert_needs_tls_a_trusted_certificate_and_the_password() {
     let world = World::new();
-    let Some(server) = SmtpServer::start(&world, "email::test_alert") else { return };
+    let server = SmtpServer::start(&world);
     let SmtpServer { plain, starttls, implicit, ca, login, .. } = &server;
     let volume = world.volume(&[], "min=1,target=1");
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -139,7 +138,7 @@ fn test_alert_needs_tls_a_trusted_certificate_and_the_password() {
 #[test]
 fn busy_mailbox_delays_only_its_own_message() {
     let world = World::new();
-    let Some(server) = SmtpServer::start(&world, "email::busy") else { return };
+    let server = SmtpServer::start(&world);
     let volume = world.volume(&[], "min=1,target=1");
     add_hook(&volume, &["full@example.org", "busy@example.org", "a@example.org"], &[&server.plain]);
     let (_, _, other) = certificates(&world.make_dir("other")).unwrap();
@@ -164,8 +163,8 @@ fn busy_mailbox_delays_only_its_own_message() {
 
 #[test]
 fn alarm_arrives_with_paths_that_add_no_header() {
-    let Some(world) = World::mountable("email::alarm") else { return };
-    let Some(server) = SmtpServer::start(&world, "email::alarm") else { return };
+    let world = World::mountable();
+    let server = SmtpServer::start(&world);
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["replication.probe_interval_s=1", "events.alarm_after_s=1"]);
     add_hook(&volume, &["a@example.org"], &[&server.starttls, &server.ca, &server.login]);

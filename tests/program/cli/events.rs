@@ -58,9 +58,7 @@ fn events_are_listed_filtered_and_paged() {
 
 #[test]
 fn copy_events_are_coalesced_per_second() {
-    let Some(world) = World::mountable("copy_events_are_coalesced_per_second") else {
-        return;
-    };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2,level=LOCAL_DURABILITY");
     let mount = volume.mount();
     // The pause makes the copies one burst, however slowly the files are written.
@@ -88,9 +86,7 @@ fn copy_events_are_coalesced_per_second() {
 
 #[test]
 fn events_survive_kill_and_disk_loss() {
-    let Some(world) = World::mountable("events_survive_kill_and_disk_loss") else {
-        return;
-    };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     volume.cairn(&["policy", "set", "min=2"]).ok();
@@ -113,9 +109,7 @@ fn events_survive_kill_and_disk_loss() {
 
 #[test]
 fn follow_streams_events_until_unmount() {
-    let Some(world) = World::mountable("follow_streams_events_until_unmount") else {
-        return;
-    };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     let mut command: Command = world.command(env!("CARGO_BIN_EXE_cairn"));
@@ -152,8 +146,7 @@ fn switch(world: &World, name: &str, on: bool) {
 
 #[test]
 fn offline_backend_alarm_notifies_once_and_clears() {
-    let name = "offline_backend_alarm_notifies_once_and_clears";
-    let Some(world) = World::mountable(name) else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let (script, told) = (world.path("tell"), world.path("told"));
     let text = "#!/bin/sh\ncat >> \"$1\"\nenv >> \"$1.env\"\n";
@@ -285,8 +278,7 @@ fn hook_test_reports_responses() {
 
 #[test]
 fn webhook_receives_alarm_and_failure_is_logged() {
-    let name = "webhook_receives_alarm_and_failure_is_logged";
-    let Some(world) = World::mountable(name) else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let server = Server::start(&["HTTP/1.1 200 OK\r\n", "HTTP/1.1 403 No\r\n"]);
     let hooks = format!("[[hooks]]\non = [\"below_min\"]\nwebhook = \"{}/\"\n", server.url);

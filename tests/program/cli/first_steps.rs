@@ -7,7 +7,7 @@ use crate::support::{World, content, wait_until, write_files};
 
 #[test]
 fn recovery_from_the_wrong_directory_names_the_right_command() {
-    let Some(world) = World::mountable("first_steps::recover") else { return };
+    let world = World::mountable();
     world.make_dir("my disk/data/config");
     fs::write(world.path("my disk/data/config/unrelated"), "").unwrap();
     let url = format!("{}?domain=b", world.text("my disk/data/b"));
@@ -46,7 +46,7 @@ fn scp_address_is_translated() {
 
 #[test]
 fn diff_of_a_young_volume_starts_at_its_oldest_state() {
-    let Some(world) = World::mountable("first_steps::diff") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
@@ -60,7 +60,7 @@ fn diff_of_a_young_volume_starts_at_its_oldest_state() {
 
 #[test]
 fn status_counts_each_file_once() {
-    let Some(world) = World::mountable("first_steps::counts") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     let mount = volume.mount();
     let shows =
@@ -81,7 +81,7 @@ fn status_counts_each_file_once() {
 
 #[test]
 fn trash_undoes_rm_rf_before_the_first_restore_point() {
-    let Some(world) = World::mountable("first_steps::trash") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["restore_points.interval_s=0"]);
     let mount = volume.mount();
@@ -106,7 +106,7 @@ fn trash_undoes_rm_rf_before_the_first_restore_point() {
 
 #[test]
 fn trash_takes_what_it_lacks_from_the_newest_restore_point() {
-    let Some(world) = World::mountable("first_steps::trash_point") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["restore_points.interval_s=1"]);
     let mount = volume.mount();

@@ -30,7 +30,7 @@ fn write_files(world: &World) {
 
 #[test]
 fn pin_and_queue_verbs_name_files() {
-    let Some(world) = World::mountable("replication_verbs::pins") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let mount = volume.mount();
     for (line, note) in [
@@ -86,7 +86,7 @@ fn pin_and_queue_verbs_name_files() {
 
 #[test]
 fn backend_verbs_confirm_in_sentences() {
-    let Some(world) = World::mountable("replication_verbs::backends") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let _mount = volume.mount();
     write_files(&world);
@@ -128,7 +128,7 @@ fn backend_verbs_confirm_in_sentences() {
 
 #[test]
 fn snapshots_neither_rename_nor_release_pins() {
-    let Some(world) = World::mountable("replication_verbs::live_path") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let _mount = volume.mount();
     write_files(&world);

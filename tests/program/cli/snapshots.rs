@@ -17,7 +17,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn snapshot_survives_removal_gc_and_disk_loss() {
-    let Some(world) = World::mountable("snapshots::outlives") else { return };
+    let world = World::mountable();
     make_tree(&world.path("source"));
     fs::write(world.path("source/letter"), b"as it was").unwrap();
     let original = snapshot(&world.path("source"));

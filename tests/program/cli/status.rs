@@ -12,7 +12,7 @@ fn verdict(volume: &Volume<'_>) -> [String; 3] {
 
 #[test]
 fn verdict_names_the_cause_and_its_next_step_works() {
-    let Some(world) = World::mountable("status::verdict") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     volume.set(&["replication.probe_interval_s=1", "events.alarm_after_s=1"]);
     let mount = volume.mount();
@@ -63,7 +63,7 @@ fn verdict_names_the_cause_and_its_next_step_works() {
 
 #[test]
 fn same_disk_backend_is_not_reported_as_queued() {
-    let Some(world) = World::mountable("status::same_disk") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[world.text("b")], "");
     let mount = volume.mount();
     fs::write(mount.path("one"), "text").unwrap();
@@ -79,7 +79,7 @@ fn same_disk_backend_is_not_reported_as_queued() {
 
 #[test]
 fn events_info_and_trash_name_files() {
-    let Some(world) = World::mountable("status::paths") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     let empty = volume.cairn(&["trash", "ls"]).ok();

@@ -14,7 +14,7 @@ fn cairn_in(world: &World, dir: &str, line: &str) -> Run {
 
 #[test]
 fn commands_take_a_volume_or_a_mount() {
-    let Some(world) = World::mountable("target_volume::forms") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let mount = volume.mount();
     fs::create_dir(mount.path("dir")).unwrap();

@@ -6,7 +6,7 @@ use crate::support::World;
 
 #[test]
 fn commands_confirm_in_sentences() {
-    let Some(world) = World::mountable("text_output::sentences") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     world.make_dir("mnt");
     let mounted = volume.cairn(&["mount", "mnt", "--backend", &world.text("b")]).ok();
@@ -45,7 +45,7 @@ fn commands_confirm_in_sentences() {
 fn emptied_backend_is_reported_once() {
     const FILES: u8 = 40;
     const SIZE: usize = 300_000;
-    let Some(world) = World::mountable("text_output::repeats") else { return };
+    let world = World::mountable();
     let mount = world.volume(&["b"], "min=2,target=2").mount();
     for number in 1..=FILES {
         fs::write(mount.path(&format!("f{number}")), vec![number; SIZE]).unwrap();

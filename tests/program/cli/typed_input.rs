@@ -9,7 +9,7 @@ use crate::support::World;
 
 #[test]
 fn typed_values_reach_a_mounted_volume() {
-    let Some(world) = World::mountable("typed_input::mounted") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "Min = 1; Target = 2");
     let mount = volume.mount();
 

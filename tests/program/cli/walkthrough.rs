@@ -58,7 +58,7 @@ cairn umount data2
 
 #[test]
 fn released_walkthrough_runs() {
-    let Some(world) = World::mountable("walkthrough::released_walkthrough_runs") else { return };
+    let world = World::mountable();
     let bin = std::path::Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
     let output = world.command("bash").args(["-euxc", SCRIPT]).env("PATH", path).output().unwrap();

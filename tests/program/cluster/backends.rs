@@ -8,8 +8,8 @@ use crate::support::{World, wait_until};
 
 #[test]
 fn replaced_backend_is_left_by_workers_and_followers() {
-    let Some(world) = World::mountable("backends::replaced") else { return };
-    let Some(mut site) = Site::start(&world, "backends::replaced") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.backend = world.backend_url("old");
     site.init();
     let a = site.mount("a", "master", &[]);
@@ -30,8 +30,8 @@ fn replaced_backend_is_left_by_workers_and_followers() {
 
 #[test]
 fn tombstone_stops_a_node_that_etcd_cannot_warn() {
-    let Some(world) = World::mountable("backends::tombstone") else { return };
-    let Some(mut site) = Site::start(&world, "backends::tombstone") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.backend = world.backend_url("old");
     site.init();
     let a = site.mount("a", "master", &[]);
@@ -53,8 +53,8 @@ fn tombstone_stops_a_node_that_etcd_cannot_warn() {
 
 #[test]
 fn etcd_stops_a_node_that_finds_no_tombstone() {
-    let Some(world) = World::mountable("backends::etcd") else { return };
-    let Some(mut site) = Site::start(&world, "backends::etcd") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.backend = world.backend_url("old");
     site.init();
     let a = site.mount("a", "master", &[]);
@@ -75,8 +75,8 @@ fn etcd_stops_a_node_that_finds_no_tombstone() {
 
 #[test]
 fn closed_files_on_a_storage_node_survive_a_failover() {
-    let Some(world) = World::mountable("backends::closed") else { return };
-    let Some(mut site) = Site::start(&world, "backends::closed") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let store = Node::start(&world, "store");
     site.backend = store.url_by(store.port);
     site.init();
@@ -91,8 +91,8 @@ fn closed_files_on_a_storage_node_survive_a_failover() {
 
 #[test]
 fn joining_never_creates_a_second_volume() {
-    let Some(world) = World::mountable("backends::joining") else { return };
-    let Some(site) = Site::start(&world, "backends::joining") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let mounts = std::thread::scope(|scope| {
         let join = |node| {
             let url = site.url(node);
@@ -118,8 +118,8 @@ fn joining_never_creates_a_second_volume() {
 #[test]
 fn reused_id_leads_to_the_new_backend() {
     for has_tombstone in [false, true] {
-        let Some(world) = World::mountable("backends::reused") else { return };
-        let Some(mut site) = Site::start(&world, "backends::reused") else { return };
+        let world = World::mountable();
+        let mut site = Site::start(&world);
         site.backend = world.backend_url("old");
         site.init();
         let a = site.mount("a", "master", &[]);

@@ -6,16 +6,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{Run, World, free_port, run, skip, wait_until};
+use crate::support::{Run, World, free_port, require_programs, run, wait_until};
 
-/// Returns whether etcd can be run, and otherwise skips the test (a failure in CI).
-pub fn is_installed(test: &str) -> bool {
-    let runs = |program, word| Command::new(program).arg(word).output().is_ok();
-    let found = runs("etcd", "--version") && runs("etcdctl", "version");
-    if !found {
-        skip(test, "etcd cannot be run (apt-get install etcd-server etcd-client)");
-    }
-    found
+pub fn require_etcd() {
+    require_programs(&["etcd", "etcdctl"]);
 }
 
 /// A child process that is killed on drop.

@@ -36,8 +36,8 @@ fn control(etcd: &Etcd<'_>, command: &str) -> String {
 
 #[test]
 fn credentials_may_precede_authentication_and_change_later() {
-    let Some(world) = World::mountable("etcd_client::credentials") else { return };
-    let Some(mut site) = Site::start(&world, "etcd_client::credentials") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let secret = world.path("secret");
     fs::write(&secret, "root:first").unwrap();
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
@@ -59,8 +59,8 @@ fn credentials_may_precede_authentication_and_change_later() {
 
 #[test]
 fn member_without_a_gateway_is_skipped() {
-    let Some(world) = World::mountable("etcd_client::member") else { return };
-    let Some(site) = Site::start(&world, "etcd_client::member") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let port = free_port();
     let _server = start_server(&world, port, "--enable-grpc-gateway=false");
     site.init();
@@ -75,8 +75,8 @@ fn member_without_a_gateway_is_skipped() {
 
 #[test]
 fn other_cluster_is_not_joined() {
-    let Some(world) = World::mountable("etcd_client::other") else { return };
-    let Some(mut site) = Site::start(&world, "etcd_client::other") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let port = free_port();
     site.settings.clear();
     site.init();

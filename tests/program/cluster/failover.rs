@@ -7,12 +7,12 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::site::{Site, assert_read_only, await_file, write_synced};
-use crate::support::{HttpMount, Mounted, Random, World, skip, token, wait_until};
+use crate::support::{HttpMount, Mounted, Random, World, cannot_run, token, wait_until};
 
 #[test]
 fn descriptors_survive_a_re_election() {
-    let Some(world) = World::mountable("failover::descriptors") else { return };
-    let Some(site) = Site::start(&world, "failover::descriptors") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     let mut log = File::create(a.path("log")).unwrap();
@@ -27,8 +27,8 @@ fn descriptors_survive_a_re_election() {
 
 #[test]
 fn settings_schedules_hooks_and_tokens_survive() {
-    let Some(world) = World::mountable("failover::settings") else { return };
-    let Some(site) = Site::start(&world, "failover::settings") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     site.mount("b", "worker", &[]).umount().ok();
@@ -70,8 +70,8 @@ fn settings_schedules_hooks_and_tokens_survive() {
 
 #[test]
 fn unacknowledged_changes_are_no_conflict() {
-    let Some(world) = World::mountable("failover::unacknowledged") else { return };
-    let Some(site) = Site::start(&world, "failover::unacknowledged") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     let b = site.mount("b", "worker", &[]);
@@ -101,10 +101,10 @@ fn unacknowledged_changes_are_no_conflict() {
 
 #[test]
 fn full_leader_hands_over() {
-    let Some(world) = World::mountable("failover::full") else { return };
-    let Some(site) = Site::start(&world, "failover::full") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     if !rustix::process::geteuid().is_root() {
-        return skip("failover::full", "mounting a tmpfs needs root");
+        cannot_run("mounting a tmpfs needs root");
     }
     let _disk = Mounted::new(&world, "a", &["-t", "tmpfs", "-o", "size=200m", "tmpfs"]);
     site.init();
@@ -121,8 +121,8 @@ fn full_leader_hands_over() {
 
 #[test]
 fn status_names_a_worker_that_cannot_meet_the_policy() {
-    let Some(world) = World::mountable("failover::status") else { return };
-    let Some(site) = Site::start(&world, "failover::status") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.cairn("a", &["init", "--backend", &site.backend, "--policy", "min=2,target=2"]).ok();
     site.cairn("a", &["config", "set", "events.alarm_after_s=1"]).ok();
     let _a = site.mount("a", "master", &[]);
@@ -138,8 +138,8 @@ fn status_names_a_worker_that_cannot_meet_the_policy() {
 
 #[test]
 fn survivors_name_etcd_and_raise_an_alarm() {
-    let Some(world) = World::mountable("failover::survivors") else { return };
-    let Some(mut site) = Site::start(&world, "failover::survivors") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.settings.clear();
     site.init();
     site.cairn("a", &["config", "set", "events.alarm_after_s=1"]).ok();
@@ -162,8 +162,8 @@ fn survivors_name_etcd_and_raise_an_alarm() {
 
 #[test]
 fn appends_leave_the_leaders_pages_in_place() {
-    let Some(world) = World::mountable("failover::appends") else { return };
-    let Some(site) = Site::start(&world, "failover::appends") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     let mut log = File::options().append(true).create(true).open(a.path("log")).unwrap();
@@ -182,8 +182,8 @@ fn appends_leave_the_leaders_pages_in_place() {
 
 #[test]
 fn follower_passes_a_base_without_comparing_its_tree() {
-    let Some(world) = World::mountable("failover::base") else { return };
-    let Some(site) = Site::start(&world, "failover::base") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     world.folder("a").set(&["checkpoint.delta_interval_s=3600"]);
     let a = site.mount("a", "master", &[]);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::etcd::{Process, is_installed};
+use super::etcd::{Process, require_etcd};
 use super::history::History;
 use super::hosts::{Cluster, summary};
 use super::network::{Network, address};
@@ -171,12 +171,10 @@ fn inject(cluster: &mut Cluster<'_>, history: &History, failovers: usize) {
 
 #[test]
 fn failovers_keep_one_writer_and_every_acknowledged_write() {
-    let test = "faults::failovers";
-    let Some(world) = World::mountable(test).filter(|_| is_installed(test)) else { return };
-    if !S3Implementation::primary().is_installed(test) {
-        return;
-    }
-    let Some(network) = Network::create(&world, S3 + 1, test) else { return };
+    require_etcd();
+    let world = World::mountable();
+    crate::support::require_programs(&[S3Implementation::primary().program()]);
+    let network = Network::create(&world, S3 + 1);
     let failovers =
         std::env::var("CAIRN_FAILOVERS").map_or(FAULTS.len(), |text| text.parse().unwrap());
     let (cluster, _s3) = start(&world, network);

@@ -31,8 +31,8 @@ fn visibility(writer: &Mount<'_>, follower: &Mount<'_>) -> Vec<Duration> {
 #[test]
 #[ignore = "measures; scripts/soak cluster"]
 fn followers_see_writes_soon_and_add_no_request_to_an_acknowledgement() {
-    let Some(world) = World::mountable("figures") else { return };
-    let Some(mut site) = Site::start(&world, "figures") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let proxy = Proxy::counting(site.s3.port());
     site.backend = site.s3.url_by(proxy.port(), "lab", "&id=s3");
     site.init();
@@ -71,8 +71,8 @@ fn followers_see_writes_soon_and_add_no_request_to_an_acknowledgement() {
 #[test]
 #[ignore = "measures; scripts/soak cluster"]
 fn three_stores_show_writes_soon() {
-    let Some(world) = World::mountable("figures") else { return };
-    let Some(site) = Site::start(&world, "figures") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, _c] = ["a", "b", "c"].map(|node| site.mount_with_store(node));
     site.await_stores("a", &["in_sync"; 3]);
     println!("visible with --store after {}", summary(visibility(&a, &b)));
@@ -81,8 +81,8 @@ fn three_stores_show_writes_soon() {
 #[test]
 #[ignore = "measures; scripts/soak cluster"]
 fn commit_is_one_request_to_each_voter() {
-    let Some(world) = World::mountable("figures") else { return };
-    let Some(mut site) = Site::start(&world, "figures") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let [x, y, z] = ["x", "y", "z"].map(|name| Node::start(&world, name));
     let store = Proxy::counting(x.port);
     site.backend = x.url_by(store.port());

@@ -68,7 +68,7 @@ fn change(top: &Path, random: &mut Random) -> std::io::Result<()> {
 
 #[test]
 fn follower_matches_the_writer_through_checkpoints_and_restarts() {
-    let Some(world) = World::mountable("followers::model") else { return };
+    let world = World::mountable();
     let (volume, mut mount) = writer(&world);
     make_tree(&mount.path("tree"));
     let url = world.backend_url("b");
@@ -118,7 +118,7 @@ fn follower_matches_the_writer_through_checkpoints_and_restarts() {
 
 #[test]
 fn follower_never_shows_a_later_change_without_an_earlier_one() {
-    let Some(world) = World::mountable("followers::prefix") else { return };
+    let world = World::mountable();
     let (_volume, mount) = writer(&world);
     let (_, copy) = follow(&world, &world.backend_url("b"), &[]);
     let (at, rounds) = (mount.at.clone(), 150);
@@ -150,7 +150,7 @@ fn follower_never_shows_a_later_change_without_an_earlier_one() {
 #[test]
 fn backup_and_export_have_the_synced_data_of_open_files() {
     const MIB: u64 = 1 << 20;
-    let Some(world) = World::mountable("followers::backup") else { return };
+    let world = World::mountable();
     let (volume, mount) = writer(&world);
     let mut random = Random::new(seed());
     fs::create_dir(mount.path("dir")).unwrap();
@@ -190,7 +190,7 @@ fn backup_and_export_have_the_synced_data_of_open_files() {
 
 #[test]
 fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
-    let Some(world) = World::mountable("followers::cache") else { return };
+    let world = World::mountable();
     let (volume, mount) = writer(&world);
     let mut random = Random::new(1);
     let files: Vec<Vec<u8>> = (0..12).map(|_| random.bytes(16 << 20)).collect();
@@ -216,10 +216,8 @@ fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
 
 #[test]
 fn follower_only_reads_from_s3_and_reports_its_lag() {
-    let Some(world) = World::mountable("followers::s3") else { return };
-    let Some(mut s3) = S3Server::start(&world, "followers::s3") else {
-        return;
-    };
+    let world = World::mountable();
+    let mut s3 = S3Server::start(&world);
     let volume = world.volume_on(&[s3.url("p", "&id=s3")], "min=2,target=2");
     let mount = volume.mount();
     write_synced(&mount.path("first"), "first").unwrap();
@@ -253,7 +251,7 @@ fn follower_only_reads_from_s3_and_reports_its_lag() {
 
 #[test]
 fn crash_during_an_update_or_a_promotion_loses_nothing() {
-    let Some(world) = World::mountable("followers::crash") else { return };
+    let world = World::mountable();
     let (_volume, mount) = writer(&world);
     let (follower, copy) = follow(&world, &world.backend_url("b"), &[]);
     let at = copy.at.clone();
@@ -280,7 +278,7 @@ fn crash_during_an_update_or_a_promotion_loses_nothing() {
 
 #[test]
 fn mistakes_are_explained() {
-    let Some(world) = World::mountable("followers::mistakes") else { return };
+    let world = World::mountable();
     let (url, at) = (world.backend_url("b"), world.make_dir("at"));
     let mount = |folder: &str, url: &str| {
         world.folder(folder).cairn(&["mount", at.to_str().unwrap(), "--follow", url])
@@ -296,7 +294,7 @@ fn mistakes_are_explained() {
 
 #[test]
 fn changes_appear_although_sizes_and_times_stay() {
-    let Some(world) = World::mountable("followers::times") else { return };
+    let world = World::mountable();
     let (_volume, mount) = writer(&world);
     let (_follower, followed) = follow(&world, &world.backend_url("b"), &[]);
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000_001);
@@ -323,7 +321,7 @@ fn changes_appear_although_sizes_and_times_stay() {
 /// The kernel would show the zeros behind the end of a cached page while the file grows.
 #[test]
 fn only_settled_files_are_read_from_the_page_cache() {
-    let Some(world) = World::mountable("followers::page_cache") else { return };
+    let world = World::mountable();
     let (_volume, mount) = writer(&world);
     let (follower, followed) = follow(&world, &world.backend_url("b"), &[]);
     File::open(mount.path("first")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
@@ -345,7 +343,7 @@ fn only_settled_files_are_read_from_the_page_cache() {
 
 #[test]
 fn follower_reports_current_quotas() {
-    let Some(world) = World::mountable("followers::quotas") else { return };
+    let world = World::mountable();
     let (volume, mount) = writer(&world);
     let (follower, followed) = follow(&world, &world.backend_url("b"), &[]);
     fs::create_dir_all(mount.path("outer/inner")).unwrap();

@@ -47,8 +47,8 @@ fn assert_errno<T: std::fmt::Debug>(result: io::Result<T>, errno: i32) {
 
 #[test]
 fn open_sees_what_another_node_has_closed() {
-    let Some(world) = World::mountable("forwarding::close") else { return };
-    let Some(site) = Site::start(&world, "forwarding::close") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let mounts = three(&site);
     let mut random = Random::new(1);
     for round in 0..12 {
@@ -124,8 +124,8 @@ fn open_sees_what_another_node_has_closed() {
 
 #[test]
 fn late_append_mode_and_commands_see_other_nodes_changes() {
-    let Some(world) = World::mountable("forwarding::late") else { return };
-    let Some(site) = Site::start(&world, "forwarding::late") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, c] = three(&site);
     let files = [&a, &b, &c].map(|mount| open(mount, "log"));
     for (mut file, text) in files.into_iter().zip(["a", "b", "c"]) {
@@ -143,8 +143,8 @@ fn late_append_mode_and_commands_see_other_nodes_changes() {
 
 #[test]
 fn refused_handover_keeps_locks() {
-    let Some(world) = World::mountable("forwarding::refusal") else { return };
-    let Some(site) = Site::start(&world, "forwarding::refusal") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &["-o", "writes=forward"]);
     let b = site.mount("b", "worker", &["-o", "writes=forward"]);
@@ -161,8 +161,8 @@ fn refused_handover_keeps_locks() {
 
 #[test]
 fn locks_exclude_other_nodes_and_end_with_the_lease() {
-    let Some(world) = World::mountable("forwarding::locks") else { return };
-    let Some(site) = Site::start(&world, "forwarding::locks") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, c] = three(&site);
     for (holder, rival) in [(&a, &b), (&b, &a), (&b, &c)] {
         let held = open(holder, "lock");
@@ -199,8 +199,8 @@ fn locks_exclude_other_nodes_and_end_with_the_lease() {
 
 #[test]
 fn dirty_files_outlast_a_handover_but_not_a_failover() {
-    let Some(world) = World::mountable("forwarding::handles") else { return };
-    let Some(site) = Site::start(&world, "forwarding::handles") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, c] = three(&site);
     // Otherwise each child process would flush the descriptors that it inherits.
     site.cairn("a", &["policy", "set", "wait_on=fsync"]).ok();
@@ -227,8 +227,8 @@ fn dirty_files_outlast_a_handover_but_not_a_failover() {
 
 #[test]
 fn mount_is_writable_as_soon_as_it_appears() {
-    let Some(world) = World::mountable("forwarding::start") else { return };
-    let Some(site) = Site::start(&world, "forwarding::start") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let _mounts = ["a", "b"].map(|node| {
         let at = world.path(&format!("{node}.mnt"));
@@ -246,8 +246,8 @@ fn mount_is_writable_as_soon_as_it_appears() {
 
 #[test]
 fn takeover_of_a_directory_does_not_wait_for_the_own_mount() {
-    let Some(world) = World::mountable("forwarding::directory") else { return };
-    let Some(mut site) = Site::start(&world, "forwarding::directory") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.backend = format!("file://{}?domain=shared", world.text("shared"));
     site.init();
     let [a, b] = ["a", "b"].map(|node| site.mount(node, "worker", &["-o", "writes=forward"]));
@@ -261,8 +261,8 @@ fn takeover_of_a_directory_does_not_wait_for_the_own_mount() {
 
 #[test]
 fn option_needs_a_leader_that_has_it() {
-    let Some(world) = World::mountable("forwarding::option") else { return };
-    let Some(mut site) = Site::start(&world, "forwarding::option") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.settings.clear();
     site.init();
     let option = ["-o", "writes=forward"];
@@ -295,8 +295,8 @@ fn option_needs_a_leader_that_has_it() {
 
 #[test]
 fn leader_admits_only_members_that_may_write() {
-    let Some(world) = World::mountable("forwarding::roles") else { return };
-    let Some(site) = Site::start(&world, "forwarding::roles") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let _a = site.mount("a", "master", &["-o", "writes=forward"]);
     // A leecher's own mount refuses the option, so curl stands in for it.

@@ -25,8 +25,8 @@ fn mount_with_identity<'w>(volume: &Volume<'w>, words: &[&str]) -> Mount<'w> {
 
 #[test]
 fn slot_that_a_worker_removes_opens_nothing_and_the_worker_takes_over() {
-    let Some(world) = World::mountable("cluster::keys") else { return };
-    let Some(mut site) = Site::start(&world, "cluster::keys") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let url = site.backend.clone();
     site.backend += "&encrypt=1";
     world.init_encrypted("a", std::slice::from_ref(&url), POLICY);
@@ -58,7 +58,7 @@ fn slot_that_a_worker_removes_opens_nothing_and_the_worker_takes_over() {
 
 #[test]
 fn follower_without_the_new_key_says_so() {
-    let Some(world) = World::mountable("cluster::locked_follower") else { return };
+    let world = World::mountable();
     let url = world.backend_url("b");
     let writer = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
     let (mount, _) = writer.mount_apart(&[]);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::etcd::is_installed;
+use super::etcd::require_etcd;
 use super::history::History;
 use super::hosts::{Cluster, NODES, summary};
 use super::network::{Network, address};
@@ -233,9 +233,9 @@ impl Machines<'_, '_> {
 
 #[test]
 fn any_machine_may_fail() {
-    let test = "machines::faults";
-    let Some(world) = World::mountable(test).filter(|_| is_installed(test)) else { return };
-    let Some(network) = Network::create(&world, NODES.end, test) else { return };
+    require_etcd();
+    let world = World::mountable();
+    let network = Network::create(&world, NODES.end);
     let faults = std::env::var("CAIRN_FAULTS").map_or(FAULTS.len(), |text| text.parse().unwrap());
     world.init_encrypted("n0", &[archive_url(&world, 0)], "min=2,target=3");
     let cluster = Cluster::start(&world, network, NODES, |world, node| {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::{World, skip};
+use crate::support::{World, cannot_run};
 
 /// An address that no host has, so that frames sent to it are dropped without an error.
 const NOWHERE: &str = "02:00:00:00:00:01";
@@ -21,11 +21,10 @@ fn namespace(host: impl std::fmt::Display) -> String {
 }
 
 impl<'w> Network<'w> {
-    /// Creates the hosts, or returns `None` without root (a failure in CI).
-    pub fn create(world: &'w World, hosts: usize, test: &str) -> Option<Self> {
+    /// Creates the hosts.
+    pub fn create(world: &'w World, hosts: usize) -> Self {
         if !rustix::process::geteuid().is_root() {
-            skip(test, "only root creates network namespaces");
-            return None;
+            cannot_run("only root creates network namespaces");
         }
         let (network, switch) = (Self { world, hosts }, namespace("switch"));
         network.ip(&format!("netns add {switch}"));
@@ -41,7 +40,7 @@ impl<'w> Network<'w> {
             network.ip(&format!("-n {name} link set eth0 up"));
             network.ip(&format!("-n {name} link set lo up"));
         }
-        Some(network)
+        network
     }
 
     fn ip(&self, words: &str) {
@@ -90,7 +89,7 @@ impl<'w> Network<'w> {
 impl Drop for Network<'_> {
     fn drop(&mut self) {
         for name in (0..self.hosts).map(namespace).chain([namespace("switch")]) {
-            self.world.run("ip", &["netns", "delete", &name]);
+            drop(self.world.run("ip", &["netns", "delete", &name]));
         }
     }
 }

@@ -6,14 +6,14 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use reqwest::Method;
 
-use super::etcd::{Etcd, is_installed};
+use super::etcd::{Etcd, require_etcd};
 use super::site::{Site, assert_read_only, await_file, has_leader, write_synced};
 use crate::support::{HttpMount, PATIENCE, Random, SECRET, World, run, token, wait_until};
 
 #[test]
 fn worker_takes_over_from_a_dead_leader_without_a_remount() {
-    let Some(world) = World::mountable("nodes::failover") else { return };
-    let Some(site) = Site::start(&world, "nodes::failover") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     let large = Random::new(1).bytes(5 << 20);
@@ -61,8 +61,8 @@ fn worker_takes_over_from_a_dead_leader_without_a_remount() {
 
 #[test]
 fn unreplicated_changes_of_a_former_leader_become_a_conflict() {
-    let Some(world) = World::mountable("nodes::conflict") else { return };
-    let Some(mut site) = Site::start(&world, "nodes::conflict") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &["-o", "level=LOCAL_DURABILITY"]);
     let b = site.mount("b", "worker", &[]);
@@ -99,8 +99,8 @@ fn unreplicated_changes_of_a_former_leader_become_a_conflict() {
 
 #[test]
 fn promote_and_leave_lose_nothing() {
-    let Some(world) = World::mountable("nodes::promote") else { return };
-    let Some(site) = Site::start(&world, "nodes::promote") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     site.cairn("a", &["cluster", "leave"]).fails(5, &["no other node can take over"]);
@@ -139,8 +139,8 @@ fn promote_and_leave_lose_nothing() {
 
 #[test]
 fn follower_forwards_http_writes_and_serves_the_latest_state() {
-    let Some(world) = World::mountable("nodes::http") else { return };
-    let Some(site) = Site::start(&world, "nodes::http") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
     let (volume, b) = (world.folder("b"), site.mount("b", "worker", &["--http", "127.0.0.1:0"]));
@@ -205,8 +205,8 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
 
 #[test]
 fn without_etcd_reads_continue_and_writes_resume_when_it_returns() {
-    let Some(world) = World::mountable("nodes::outage") else { return };
-    let Some(mut site) = Site::start(&world, "nodes::outage") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.settings.clear();
     site.init();
     let (a, b) = (site.mount("a", "master", &[]), site.mount("b", "leecher", &[]));
@@ -231,8 +231,8 @@ fn without_etcd_reads_continue_and_writes_resume_when_it_returns() {
 
 #[test]
 fn failover_waits_for_every_backend_unless_it_is_forced() {
-    let Some(world) = World::mountable("nodes::backends") else { return };
-    let Some(site) = Site::start(&world, "nodes::backends") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     site.init();
     let (a, b) = (site.mount("a", "master", &[]), site.mount("b", "worker", &[]));
     site.cairn("b", &["backend", "add", &world.backend_url("disk")]).ok();
@@ -261,8 +261,8 @@ fn failover_waits_for_every_backend_unless_it_is_forced() {
 
 #[test]
 fn leader_acknowledges_no_write_that_is_on_no_backend() {
-    let Some(world) = World::mountable("nodes::unreplicated") else { return };
-    let Some(mut site) = Site::start(&world, "nodes::unreplicated") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.backend = world.backend_url("disk");
     world.folder("a").cairn(&["init", "--backend", &site.backend]).ok();
     let a = site.mount("a", "master", &[]);
@@ -275,8 +275,8 @@ fn leader_acknowledges_no_write_that_is_on_no_backend() {
 
 #[test]
 fn node_joins_an_encrypted_volume_with_its_passphrase() {
-    let Some(world) = World::mountable("nodes::encrypted") else { return };
-    let Some(mut site) = Site::start(&world, "nodes::encrypted") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     site.backend = site.s3.url("lab", "&encrypt=1");
     let cairn = |node: &str, words: &[&str]| {
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
@@ -305,8 +305,8 @@ fn node_joins_an_encrypted_volume_with_its_passphrase() {
 
 #[test]
 fn joining_explains_mistakes() {
-    let Some(world) = World::mountable("nodes::mistakes") else { return };
-    let Some(site) = Site::start(&world, "nodes::mistakes") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let at = world.make_dir("at");
     let join = |folder: &str, url: &str, more: &[&str]| {
         site.cairn(folder, &[&["mount", at.to_str().unwrap(), "--cluster", url], more].concat())
@@ -339,9 +339,8 @@ fn joining_explains_mistakes() {
 
 #[test]
 fn etcd_with_tls_client_certificates_and_a_user() {
-    let Some(world) = World::mountable("nodes::tls").filter(|_| is_installed("nodes::tls")) else {
-        return;
-    };
+    require_etcd();
+    let world = World::mountable();
     // etcd's gateway rejects a client certificate that has a common name once users are enabled.
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     params.distinguished_name = rcgen::DistinguishedName::new();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cairnfs::runtime::Shutdown;
 use serde_json::{Value, json};
 
-use super::etcd::{Etcd, is_installed};
+use super::etcd::{Etcd, require_etcd};
 use crate::support::{Mount, Run, S3Server, World, wait_until};
 
 /// Longer than any pause on a loaded machine, so that only the test causes a failover.
@@ -50,10 +50,11 @@ pub fn has_leader(status: &Value) -> bool {
 }
 
 impl<'w> Site<'w> {
-    pub fn start(world: &'w World, test: &str) -> Option<Self> {
-        let s3 = S3Server::start(world, test).filter(|_| is_installed(test))?;
+    pub fn start(world: &'w World) -> Self {
+        require_etcd();
+        let s3 = S3Server::start(world);
         let etcd = Etcd::start(world, Default::default());
-        Some(Self { world, etcd, backend: s3.url("lab", ""), s3, settings: LEASE.to_owned() })
+        Self { world, etcd, backend: s3.url("lab", ""), s3, settings: LEASE.to_owned() }
     }
 
     pub fn url(&self, node: &str) -> String {

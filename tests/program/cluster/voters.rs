@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::site::{Site, assert_read_only, await_file, write_synced};
 use crate::backends::storage_nodes::Node;
-use crate::support::{HttpMount, Mount, Mounted, Random, World, skip, token, wait_until};
+use crate::support::{HttpMount, Mount, Mounted, Random, World, cannot_run, token, wait_until};
 
 const IN_SYNC: [&str; 3] = ["in_sync"; 3];
 
@@ -30,8 +30,8 @@ fn kill(site: &Site<'_>, node: &str, mount: Mount<'_>) {
 
 #[test]
 fn node_that_missed_writes_leads_with_them_although_etcd_forgot() {
-    let Some(world) = World::mountable("voters::missed") else { return };
-    let Some(site) = Site::start(&world, "voters::missed") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, c] = three(&site);
     let reachable =
         || site.cairn("a", &["doctor"]).stdout.matches("reachable from the mount").count();
@@ -70,8 +70,8 @@ fn node_that_missed_writes_leads_with_them_although_etcd_forgot() {
 
 #[test]
 fn versions_that_only_the_dead_store_has_are_rolled_back() {
-    let Some(world) = World::mountable("voters::rollback") else { return };
-    let Some(site) = Site::start(&world, "voters::rollback") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, _c] = three(&site);
     site.cairn("a", &["policy", "set", "wait_on=fsync"]).ok();
     write_synced(&a.path("file"), large(1)).unwrap();
@@ -117,8 +117,8 @@ fn versions_that_only_the_dead_store_has_are_rolled_back() {
 
 #[test]
 fn wiped_store_has_no_vote_and_force_ends_the_voting() {
-    let Some(world) = World::mountable("voters::wiped") else { return };
-    let Some(site) = Site::start(&world, "voters::wiped") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let [a, b, c] = three(&site);
     write_synced(&a.path("file"), large(1)).unwrap();
     kill(&site, "c", c);
@@ -145,8 +145,8 @@ fn wiped_store_has_no_vote_and_force_ends_the_voting() {
 
 #[test]
 fn nothing_is_acknowledged_or_shown_without_a_majority() {
-    let Some(world) = World::mountable("voters::minority") else { return };
-    let Some(mut site) = Site::start(&world, "voters::minority") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let stores = ["x", "y", "z"].map(|name| Node::start(&world, name));
     let urls: Vec<_> = stores.iter().map(|store| store.url_by(store.port)).collect();
     site.backend.clone_from(&urls[0]);
@@ -169,11 +169,10 @@ fn nothing_is_acknowledged_or_shown_without_a_majority() {
 
 #[test]
 fn full_store_returns_once_it_has_space() {
-    let test = "voters::full";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(site) = Site::start(&world, test) else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     if !rustix::process::geteuid().is_root() {
-        return skip(test, "mounting a tmpfs needs root");
+        cannot_run("mounting a tmpfs needs root");
     }
     let _disk = Mounted::new(&world, "c.store", &["-t", "tmpfs", "-o", "size=12m", "tmpfs"]);
     let [a, _b, _c] = three(&site);
@@ -185,8 +184,8 @@ fn full_store_returns_once_it_has_space() {
 
 #[test]
 fn leader_is_elected_again_when_etcd_returns_to_its_earlier_term() {
-    let Some(world) = World::mountable("voters::earlier_term") else { return };
-    let Some(mut site) = Site::start(&world, "voters::earlier_term") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let [a, _b, c] = three(&site);
     site.etcd.control(&["snapshot", "save", "etcd.db"]).ok();
     let first = site.status("a")["epoch"].clone();
@@ -210,8 +209,8 @@ fn leader_is_elected_again_when_etcd_returns_to_its_earlier_term() {
 
 #[test]
 fn write_through_one_follower_is_seen_by_a_strong_read_on_the_other() {
-    let Some(world) = World::mountable("voters::strong") else { return };
-    let Some(site) = Site::start(&world, "voters::strong") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let _a = site.mount_with_store("a");
     site.await_states("a", &["leader"]);
     let nodes = ["b", "c"].map(|node| {
@@ -245,8 +244,8 @@ fn write_through_one_follower_is_seen_by_a_strong_read_on_the_other() {
 
 #[test]
 fn wiped_machine_rejoins_before_its_lease_has_expired() {
-    let Some(world) = World::mountable("voters::namesake") else { return };
-    let Some(mut site) = Site::start(&world, "voters::namesake") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let a = site.mount_with_store("a");
     let _b = site.mount_with_store("b");
     site.settings = "&lease=15".to_owned();
@@ -264,8 +263,8 @@ fn wiped_machine_rejoins_before_its_lease_has_expired() {
 
 #[test]
 fn follower_without_a_voters_token_is_no_successor() {
-    let Some(world) = World::mountable("voters::token") else { return };
-    let Some(mut site) = Site::start(&world, "voters::token") else { return };
+    let world = World::mountable();
+    let mut site = Site::start(&world);
     let stores = ["x", "y", "z"].map(|name| Node::start(&world, name));
     let urls: Vec<_> = stores.iter().map(|store| store.url_by(store.port)).collect();
     site.backend.clone_from(&urls[0]);

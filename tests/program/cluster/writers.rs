@@ -15,7 +15,7 @@ use rusqlite::Connection;
 
 use super::forwarding::{NAMES, mount, three};
 use super::site::{Site, pause};
-use crate::support::{Mount, Random, World, run, seed, sized, skip, wait_until};
+use crate::support::{Mount, Random, World, cannot_run, run, seed, sized, wait_until};
 
 /// Makes one change, given a new number. No two may return the same value.
 type Program = fn(&Path, u64) -> Result<u64>;
@@ -88,8 +88,8 @@ impl Drop for Stop<'_> {
 
 #[test]
 fn shared_files_stay_right_through_failovers() {
-    let Some(world) = World::mountable("writers") else { return };
-    let Some(site) = Site::start(&world, "writers") else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     let mut mounts = three(&site).map(Some);
     let dirs = NAMES.map(|node| world.path(&format!("{node}.mnt/shared")));
     fs::create_dir(&dirs[1]).unwrap();
@@ -161,12 +161,11 @@ fn shared_files_stay_right_through_failovers() {
 
 #[test]
 fn pjdfstest_and_fsx_pass_on_a_node_that_does_not_lead() {
-    let test = "writers::posix";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(site) = Site::start(&world, test) else { return };
+    let world = World::mountable();
+    let site = Site::start(&world);
     if !rustix::process::geteuid().is_root() || world.run("which", &["pjdfstest", "fsx"]).code != 0
     {
-        return skip(test, "it needs root, pjdfstest and fsx");
+        cannot_run("it needs root, pjdfstest and fsx");
     }
     let [_a, b, _c] = three(&site);
     for dir in [b.path("pjd"), world.path("other")] {

@@ -81,7 +81,7 @@ fn recoverable(world: &World, backend: &str, original: &Tree) {
 
 #[test]
 fn corrupt_packs_are_read_from_replica_and_repaired() {
-    let Some(world) = World::mountable("corruption::packs") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let harms: [(&str, fn(&Path)); 3] =
         [("flipped", flip), ("cut", halve), ("gone", |path| fs::remove_file(path).unwrap())];
@@ -96,7 +96,7 @@ fn corrupt_packs_are_read_from_replica_and_repaired() {
 
 #[test]
 fn lost_segments_are_read_from_replica_and_repaired() {
-    let Some(world) = World::mountable("corruption::segments") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let harms: [(&str, fn(&Path)); 2] =
         [("cut", halve), ("gone", |path| fs::remove_file(path).unwrap())];
@@ -114,7 +114,7 @@ fn lost_segments_are_read_from_replica_and_repaired() {
 
 #[test]
 fn missing_store_is_refilled_from_backends() {
-    let Some(world) = World::mountable("corruption::store") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     fs::remove_dir_all(volume.dir.join("store")).unwrap();
     whole(&volume, &original, "without its store");
@@ -122,7 +122,7 @@ fn missing_store_is_refilled_from_backends() {
 
 #[test]
 fn unrepairable_corruption_names_the_block() {
-    let Some(world) = World::mountable("corruption::single") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let good = vec![7; 300_000];
@@ -145,7 +145,7 @@ fn unrepairable_corruption_names_the_block() {
 
 #[test]
 fn corrupt_checkpoints_are_rewritten_not_uploaded() {
-    let Some(world) = World::mountable("corruption::checkpoints") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let checkpoints = volume.dir.join("checkpoints");
     let harmed = |part: &str| -> Vec<PathBuf> {
@@ -191,7 +191,7 @@ fn corrupt_checkpoints_are_rewritten_not_uploaded() {
 
 #[test]
 fn missing_or_stale_metadata_is_refused_safely() {
-    let Some(world) = World::mountable("corruption::old_metadata") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let (meta, old) = (volume.dir.join("meta"), world.path("old meta"));
     let mut copy = std::process::Command::new("cp");
@@ -229,7 +229,7 @@ fn missing_or_stale_metadata_is_refused_safely() {
 
 #[test]
 fn corrupt_metadata_file_is_reported_or_harmless() {
-    let Some(world) = World::mountable("corruption::metadata") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let meta = volume.dir.join("meta");
     let kept = world.path("kept");
@@ -265,7 +265,7 @@ fn corrupt_metadata_file_is_reported_or_harmless() {
                 // If the volume mounts, it is either complete or returns errors. It never silently
                 // omits data.
                 let seen = std::panic::catch_unwind(|| snapshot(&at.join("tree")));
-                world.cairn(&["umount", "--force", at.to_str().unwrap()]);
+                world.cairn(&["umount", "--force", at.to_str().unwrap()]).may_fail();
                 if let Ok(seen) = seen {
                     assert_eq!(difference(&original, &seen), [""; 0], "{label}");
                 }
@@ -285,7 +285,7 @@ fn corrupt_metadata_file_is_reported_or_harmless() {
 
 #[test]
 fn bad_backend_blocks_are_replaced_never_served() {
-    let Some(world) = World::mountable("corruption::backend_blocks") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let blocks = files(&world.path("b/blocks"));
     for (n, pair) in blocks.chunks(2).enumerate() {
@@ -308,7 +308,7 @@ fn bad_backend_blocks_are_replaced_never_served() {
 
 #[test]
 fn recovery_uses_newest_intact_checkpoint() {
-    let Some(world) = World::mountable("corruption::recovery") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let names = || {
         let mut all = files(&world.path("b/names"));
@@ -370,10 +370,9 @@ fn corrupt_identity_is_reported_and_changes_nothing() {
 
 #[test]
 fn a_backend_that_turns_read_only_is_shown_and_catches_up() {
-    let Some(world) = World::mountable("corruption::read_only") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        crate::support::skip("corruption::read_only", "a bind mount needs root");
-        return;
+        crate::support::cannot_run("a bind mount needs root");
     }
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let place = world.path("c");
@@ -415,7 +414,7 @@ impl Drop for Unmount {
 
 #[test]
 fn corrupt_backend_metadata_is_uploaded_again() {
-    let Some(world) = World::mountable("corruption::metadata_rots") else { return };
+    let world = World::mountable();
     let (volume, original) = filled(&world);
     let base = files(&volume.dir.join("checkpoints"));
     let base: Vec<Vec<u8>> = base
@@ -455,7 +454,7 @@ fn corrupt_backend_metadata_is_uploaded_again() {
 
 #[test]
 fn damage_in_the_mount_that_wrote_a_file_is_not_served() {
-    let Some(world) = World::mountable("corruption::same_mount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let mount = volume.mount();
     let mut data = vec![0; 9 << 20];
@@ -478,7 +477,7 @@ fn damage_in_the_mount_that_wrote_a_file_is_not_served() {
 /// Leaves are hashed in batches, and the last batch is not full.
 #[test]
 fn verification_finds_damage_in_any_leaf() {
-    let Some(world) = World::mountable("corruption::any_leaf") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let mount = volume.mount();
     let data = crate::support::Random::new(1).bytes(39 << 19);
@@ -490,7 +489,7 @@ fn verification_finds_damage_in_any_leaf() {
         volume.cairn(&["heal", "--wait"]).ok();
         let block = files(&world.path("b/blocks")).into_iter().find(is_leaf).unwrap();
         flip_at(&block, 100);
-        world.cairn(&["pin", "verify", &mount.text("large"), "--wait"]);
+        world.cairn(&["pin", "verify", &mount.text("large"), "--wait"]).may_fail();
         wait_until("the leaf is repaired", || is_leaf(&block));
     }
 }

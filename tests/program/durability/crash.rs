@@ -21,7 +21,7 @@ fn bytes_of(round: u64, number: u64) -> Vec<u8> {
 
 #[test]
 fn kills_keep_synced_data_and_clean_fsck() {
-    let Some(world) = World::mountable("crash::after_each_kill") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2,level=LOCAL_DURABILITY,wait_on=fsync");
     let mut acknowledged: Vec<(u64, u64)> = Vec::new();
     for round in 0..rounds() {
@@ -72,14 +72,14 @@ fn kills_keep_synced_data_and_clean_fsck() {
             fs::read(entry.unwrap().path()).unwrap();
         }
         fs::write(mount.path(&format!("works-{round}")), b"x").unwrap();
-        mount.umount();
+        mount.umount().ok();
         volume.cairn(&["fsck", "--deep"]).ok();
     }
 }
 
 #[test]
 fn kill_during_gc_keeps_synced_data() {
-    let Some(world) = World::mountable("crash::a_kill_beside_collections") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let settings = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&settings).unwrap();
@@ -116,7 +116,7 @@ fn kill_during_gc_keeps_synced_data() {
 
 #[test]
 fn a_dead_mount_is_cleared_by_umount_and_by_the_next_mount() {
-    let Some(world) = World::mountable("crash::a_dead_mount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();
@@ -150,7 +150,7 @@ const ENOTCONN: i32 = 107;
 
 #[test]
 fn dead_mount_handle_never_acknowledges_lost_data() {
-    let Some(world) = World::mountable("crash::a_handle_of_a_dead_mount") else { return };
+    let world = World::mountable();
     for policy in ["level=QUORUM,wait_on=fsync", "level=LOCAL_DURABILITY,wait_on=fsync"] {
         let volume = world.volume(&[], &format!("min=1,target=1,max=1,{policy}"));
         let mount = volume.mount();
@@ -181,7 +181,7 @@ fn dead_mount_handle_never_acknowledges_lost_data() {
 
 #[test]
 fn dead_mount_mapping_never_acknowledges_lost_data() {
-    let Some(world) = World::mountable("crash::a_mapping_of_a_dead_mount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), vec![b'a'; 8192]).unwrap();
@@ -204,7 +204,7 @@ for n in range(2):
     python.arg("-c").arg(program).arg(mount.path("file"));
     python.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped());
     let Ok(mut child) = python.spawn() else {
-        return crate::support::skip("crash::a_mapping_of_a_dead_mount", "there is no python3");
+        crate::support::cannot_run("there is no python3");
     };
     let mut said = std::io::BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
@@ -222,7 +222,7 @@ for n in range(2):
 
 #[test]
 fn lazy_unmount_keeps_open_files_durable() {
-    let Some(world) = World::mountable("crash::a_mount_that_was_detached") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let mut file = File::create(mount.path("file")).unwrap();

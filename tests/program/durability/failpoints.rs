@@ -630,9 +630,7 @@ impl Case<'_> {
 
 #[test]
 fn crash_at_any_failpoint_keeps_acknowledged_data() {
-    if World::mountable("failpoints::a_death_at_any_named_point").is_none() {
-        return;
-    }
+    crate::support::require_fuse();
     let only = std::env::var("CAIRN_TEST_POINT").ok();
     let seed = std::env::var("CAIRN_TEST_SEED").map_or(1000, |text| text.parse().unwrap());
     let names: Vec<(usize, &str)> = NAMES
@@ -673,9 +671,7 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
 /// Each recovery builds on the previous one. `CAIRN_TEST_LOSSES` sets their number.
 #[test]
 fn repeated_disk_loss_keeps_acknowledged_data() {
-    if World::mountable("failpoints::one_loss_of_the_disk_after_another").is_none() {
-        return;
-    }
+    crate::support::require_fuse();
     let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
     let (losses, seed) = (number("CAIRN_TEST_LOSSES"), number("CAIRN_TEST_SEED"));
     let (losses, seed) = (losses.unwrap_or(6), seed.unwrap_or(1));

@@ -68,7 +68,7 @@ fn log_and_kill(mount: Mount<'_>, count: usize) {
 
 #[test]
 fn random_edits_survive_crashes_and_disk_loss() {
-    let Some(world) = World::mountable("journal::random") else { return };
+    let world = World::mountable();
     let (volume, mut random) = (volume(&world, &["b"]), Random::new(seed()));
     let mut model = BTreeMap::from([("f0".to_owned(), random.bytes(2_500_000))]);
     let mut mount = volume.mount();
@@ -131,11 +131,9 @@ fn random_edits_survive_crashes_and_disk_loss() {
 #[test]
 fn close_makes_name_and_bytes_recoverable_from_each_kind() {
     for kind in ["dir", "s3", "sftp"] {
-        let Some(world) = World::mountable("journal::kinds") else { return };
-        let Some(s3) = S3Server::start(&world, "journal::kinds") else {
-            return;
-        };
-        let Some(sshd) = Sshd::start(&world, "journal::kinds") else { return };
+        let world = World::mountable();
+        let s3 = S3Server::start(&world);
+        let sshd = Sshd::start(&world);
         let url = match kind {
             "dir" => world.backend_url("b"),
             "s3" => s3.url("p", ""),
@@ -153,7 +151,7 @@ fn close_makes_name_and_bytes_recoverable_from_each_kind() {
 #[test]
 fn crash_at_any_journal_step_keeps_acknowledged_writes() {
     for point in NAMES.iter().filter(|name| name.contains("journal.")) {
-        let Some(world) = World::mountable("journal::crash") else { return };
+        let world = World::mountable();
         let (volume, url) = (volume(&world, &["b"]), world.backend_url("b"));
         world.make_dir("mnt");
         let (mut synced, mut output) = (3, String::new());
@@ -191,7 +189,7 @@ fn crash_at_any_journal_step_keeps_acknowledged_writes() {
 
 #[test]
 fn recovery_stops_before_a_torn_record_unless_another_backend_has_it() {
-    let Some(world) = World::mountable("journal::torn") else { return };
+    let world = World::mountable();
     log_and_kill(volume(&world, &["b", "c"]).mount(), 10);
     for (backend, intact) in [("b", 10), ("c", 6)] {
         let [segment] = &segments(&world.path(backend))[..] else { panic!("one segment") };
@@ -212,10 +210,8 @@ fn recovery_stops_before_a_torn_record_unless_another_backend_has_it() {
 
 #[test]
 fn recovery_stops_before_a_missing_record() {
-    let Some(world) = World::mountable("journal::missing") else { return };
-    let Some(s3) = S3Server::start(&world, "journal::missing") else {
-        return;
-    };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     let volume = volume_on(&world, &[s3.url("p", "")], "on_degraded=fail");
     log_and_kill(volume.mount(), 10);
     let has_line = |path: &PathBuf| fs::read(path).unwrap().ends_with(line(6).as_bytes());
@@ -231,10 +227,8 @@ fn recovery_stops_before_a_missing_record() {
 #[test]
 fn takeover_fences_a_busy_writer_and_keeps_its_acknowledgements() {
     for settings in [None, Some(""), Some("&conditional=0")] {
-        let Some(world) = World::mountable("journal::takeover") else { return };
-        let Some(s3) = S3Server::start(&world, "journal::takeover") else {
-            return;
-        };
+        let world = World::mountable();
+        let s3 = S3Server::start(&world);
         let url = settings.map_or_else(|| world.backend_url("b"), |more| s3.url("p", more));
         let mount = volume_on(&world, std::slice::from_ref(&url), "on_degraded=queue").mount();
         let mut log = File::create(mount.path("log")).unwrap();
@@ -257,7 +251,7 @@ fn takeover_fences_a_busy_writer_and_keeps_its_acknowledgements() {
 
 #[test]
 fn crashed_folder_follows_a_recovery_of_its_journal() {
-    let Some(world) = World::mountable("journal::follow") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     log_and_kill(volume.mount(), 5);
     let (second, _) = world.recover("b", "second");
@@ -271,7 +265,7 @@ fn crashed_folder_follows_a_recovery_of_its_journal() {
 
 #[test]
 fn unsent_sealed_file_is_rebuilt_from_its_base_after_gc() {
-    let Some(world) = World::mountable("journal::sealed") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     volume.set(&["restore_points.interval_s=0"]);
     let (mount, mut bytes) = (volume.mount(), content(7));
@@ -295,7 +289,7 @@ fn unsent_sealed_file_is_rebuilt_from_its_base_after_gc() {
 
 #[test]
 fn time_set_after_close_survives() {
-    let Some(world) = World::mountable("journal::time") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let (mount, time) = (volume.mount(), SystemTime::UNIX_EPOCH + Duration::from_secs(12_345));
     fs::write(mount.path("f"), "text").unwrap();
@@ -311,7 +305,7 @@ fn time_set_after_close_survives() {
 
 #[test]
 fn excluded_backend_gets_no_file_data_in_its_journal() {
-    let Some(world) = World::mountable("journal::excluded") else { return };
+    let world = World::mountable();
     let urls = ["b", "c"].map(|name| world.backend_url(name));
     log_and_kill(volume_on(&world, &urls, "min=2,target=2,max=2,exclude=c").mount(), 3);
     assert!(!segments(&world.path("c")).is_empty());
@@ -321,7 +315,7 @@ fn excluded_backend_gets_no_file_data_in_its_journal() {
 
 #[test]
 fn closed_files_are_recoverable_once_the_lag_is_zero() {
-    let Some(world) = World::mountable("journal::lag") else { return };
+    let world = World::mountable();
     let volume = volume_on(&world, &[world.backend_url("b")], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     let lag = || volume.status()["safety"]["lag_ms"].as_u64().unwrap();
@@ -339,7 +333,7 @@ fn closed_files_are_recoverable_once_the_lag_is_zero() {
 
 #[test]
 fn lost_segments_are_noticed_and_replaced() {
-    let Some(world) = World::mountable("journal::lost") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let mount = volume.mount();
     let mut log = File::create(mount.path("log")).unwrap();
@@ -358,7 +352,7 @@ fn lost_segments_are_noticed_and_replaced() {
 
 #[test]
 fn golden_journal_recovers() {
-    let Some(world) = World::mountable("journal::golden") else { return };
+    let world = World::mountable();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/journal-1.tar.gz");
     world.run_ok("tar", &["xf", archive]);
     let mount = world.recover("b", "volume").0.mount_with(&["--read-only"]);

@@ -12,7 +12,7 @@ use crate::support::{
 
 #[test]
 fn a_drill_does_not_disturb_a_running_volume() {
-    let Some(world) = World::mountable("ownership::drill") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "");
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
@@ -28,7 +28,7 @@ fn a_drill_does_not_disturb_a_running_volume() {
 
 #[test]
 fn a_drill_does_not_stall_fsync_on_a_cache() {
-    let Some(world) = World::mountable("ownership::drill_cache") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "on_degraded=fail");
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "64MiB"]);
     write_files(&mount.at, 0..1);
@@ -38,7 +38,7 @@ fn a_drill_does_not_stall_fsync_on_a_cache() {
 
 #[test]
 fn recovery_and_read_only_mounts_write_to_no_backend() {
-    let Some(world) = World::mountable("ownership::readers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "");
     let mount = volume.mount();
     write_files(&mount.at, 0..3);
@@ -57,7 +57,7 @@ fn recovery_and_read_only_mounts_write_to_no_backend() {
 
 #[test]
 fn a_second_writable_mount_is_refused_while_the_owner_runs() {
-    let Some(world) = World::mountable("ownership::second_mount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "");
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
@@ -83,7 +83,7 @@ fn assert_fenced(volume: &Volume<'_>) {
 
 #[test]
 fn fenced_writer_fails_sync_and_keeps_unsent_data() {
-    let Some(world) = World::mountable("ownership::fenced") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "on_degraded=queue");
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
@@ -115,7 +115,7 @@ fn fenced_writer_fails_sync_and_keeps_unsent_data() {
 
 #[test]
 fn mount_helper_creates_volume_only_on_request() {
-    let Some(world) = World::mountable("ownership::helper") else { return };
+    let world = World::mountable();
     let (volume, helper) = (world.folder("missing"), world.path("mount.cairn"));
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cairn"), &helper).unwrap();
     let at = world.make_dir("mnt");
@@ -132,7 +132,7 @@ fn mount_helper_creates_volume_only_on_request() {
 
 #[test]
 fn reusing_backends_of_another_volume_warns() {
-    let Some(world) = World::mountable("ownership::accidental") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..2);
     let id = volume.status()["volume"].as_str().unwrap().to_owned();

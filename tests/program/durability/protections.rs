@@ -33,7 +33,7 @@ fn warnings(volume: &Volume<'_>) -> String {
 
 #[test]
 fn unauthenticated_ones_are_disabled_until_confirmed() {
-    let Some(world) = World::mountable("protections::plain") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3");
     volume.set(&["events.alarm_after_s=0"]);
     volume.probe_often();
@@ -68,7 +68,7 @@ fn unauthenticated_ones_are_disabled_until_confirmed() {
 
 #[test]
 fn only_a_passphrase_authenticates_them() {
-    let Some(world) = World::mountable("protections::encrypted") else { return };
+    let world = World::mountable();
     let url = world.backend_url("b") + "&encrypt=1";
     let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
     fs::write(world.path("passphrase"), "correct horse battery staple").unwrap();

@@ -44,7 +44,7 @@ fn recover_without_c(world: &World) -> (Volume<'_>, Mount<'_>) {
 
 #[test]
 fn late_backend_supplies_an_unrecorded_upload() {
-    let Some(world) = World::mountable("rollback::unrecorded") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3");
     let mount = write_unsent(&volume);
     ["b", "c"].iter().for_each(|name| world.copy(name, &format!("{name}.saved")));
@@ -68,7 +68,7 @@ fn late_backend_supplies_an_unrecorded_upload() {
 
 #[test]
 fn rollback_follows_the_last_backends_answer() {
-    let Some(world) = World::mountable("rollback::answer") else { return };
+    let world = World::mountable();
     write_unsent(&world.volume(&["b", "c"], "min=2,target=3")).kill();
     let (volume, mount) = recover_without_c(&world);
     fs::rename(world.path("away"), world.path("c")).unwrap();
@@ -82,7 +82,7 @@ fn rollback_follows_the_last_backends_answer() {
 
 #[test]
 fn rollback_follows_the_removal_of_a_lost_backend() {
-    let Some(world) = World::mountable("rollback::removal") else { return };
+    let world = World::mountable();
     write_unsent(&world.volume(&["b", "c"], "min=2,target=3")).kill();
     let (volume, mount) = recover_without_c(&world);
     volume.cairn(&["backend", "remove", "c", "--force"]).ok();
@@ -93,7 +93,7 @@ fn rollback_follows_the_removal_of_a_lost_backend() {
 
 #[test]
 fn gc_keeps_the_fallback_and_unsent_files_leave_no_name() {
-    let Some(world) = World::mountable("rollback::gc") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["restore_points.interval_s=0"]);
     let mount = write_unsent(&volume);
@@ -109,7 +109,7 @@ fn gc_keeps_the_fallback_and_unsent_files_leave_no_name() {
 
 #[test]
 fn fast_forward_leaves_no_name_for_an_unsent_file() {
-    let Some(world) = World::mountable("rollback::fast_forward") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.mount().umount().ok();
     world.copy("volume", "backup");
@@ -131,7 +131,7 @@ fn fast_forward_leaves_no_name_for_an_unsent_file() {
 
 #[test]
 fn file_replaced_by_rename_is_never_empty() {
-    let Some(world) = World::mountable("rollback::rename") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     let names: Vec<String> = (0..20).map(|n| format!("document{n}")).collect();
@@ -162,7 +162,7 @@ fn journal_repairs_a_damaged_staging_file() {
         |path| fs::remove_file(path).unwrap(),
     ];
     for (number, damage) in damages.into_iter().enumerate() {
-        let Some(world) = World::mountable("rollback::staging") else { return };
+        let world = World::mountable();
         let volume = world.volume(&["b"], "min=2,target=2");
         volume.set(&["commit.replicate_open_s=3600"]);
         let mount = volume.mount();
@@ -191,7 +191,7 @@ fn journal_repairs_a_damaged_staging_file() {
 #[test]
 fn damaged_staging_file_waits_for_the_journal() {
     for is_damaged in [false, true] {
-        let Some(world) = World::mountable("rollback::held") else { return };
+        let world = World::mountable();
         let volume = world.volume(&["b"], "min=2,target=2");
         volume.set(&["commit.replicate_open_s=3600", "commit.interval_s=3600"]);
         volume.probe_often();
@@ -222,7 +222,7 @@ fn damaged_staging_file_waits_for_the_journal() {
 
 #[test]
 fn damage_without_a_journal_is_reported() {
-    let Some(world) = World::mountable("rollback::local") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,level=LOCAL_DURABILITY");
     volume.set(&["commit.replicate_open_s=3600"]);
     let mount = volume.mount();
@@ -241,7 +241,7 @@ fn damage_without_a_journal_is_reported() {
 
 #[test]
 fn copy_without_empty_folders_recovers() {
-    let Some(world) = World::mountable("rollback::copy") else { return };
+    let world = World::mountable();
     let mount = world.volume_on(&[world.archives_url("car", "b")], "min=2,target=2").mount();
     fs::write(mount.path("note"), "small").unwrap();
     mount.umount().ok();
@@ -255,7 +255,7 @@ fn copy_without_empty_folders_recovers() {
 
 #[test]
 fn drill_beside_a_writer_finds_no_conflict() {
-    let Some(world) = World::mountable("rollback::drill") else { return };
+    let world = World::mountable();
     let mount = world.volume(&["b", "c"], "min=2,target=3").mount();
     let mut log = File::create(mount.path("log")).unwrap();
     log.write_all(b"entry\n").and_then(|()| log.sync_all()).unwrap();
@@ -279,7 +279,7 @@ fn drill_beside_a_writer_finds_no_conflict() {
 
 #[test]
 fn read_only_mount_does_not_promise_uploads() {
-    let Some(world) = World::mountable("rollback::read_only_status") else { return };
+    let world = World::mountable();
     let mount = world.volume(&["b"], "min=2,target=2").mount();
     let mut log = File::create(mount.path("log")).unwrap();
     log.write_all(&[1; 5000]).and_then(|()| log.sync_all()).unwrap();

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{
-    Ack, IDENTITY, Random, Run, Stop, Volume, World, Writer, detach, run, skip, wait_until,
+    Ack, IDENTITY, Random, Run, Stop, Volume, World, Writer, cannot_run, detach, run, wait_until,
 };
 
 const SETTINGS: &[(&str, &str)] = &[
@@ -51,19 +51,17 @@ enum Fault {
     Slow,
 }
 
-/// The second backend. If possible, it is on a small dedicated disk behind a filesystem that can be
-/// stopped; otherwise it is a plain directory.
+/// The second backend, on a small dedicated disk behind a filesystem that can be stopped.
 struct FaultyBackend {
     place: PathBuf,
     disk: PathBuf,
     bindfs: Option<Child>,
-    is_small: bool,
-    is_behind: bool,
     fault: Fault,
 }
 
 impl FaultyBackend {
     fn new(world: &World) -> Self {
+        crate::support::require_programs(&["bindfs", "python3"]);
         let (place, disk) = (world.make_dir("b2"), world.make_dir("b2.disk"));
         let root = rustix::process::geteuid().is_root();
         let tmpfs = || {
@@ -73,27 +71,15 @@ impl FaultyBackend {
         };
         let is_small = root && tmpfs();
         if !is_small {
-            skip("soak: a full backend", "a small disk cannot be mounted here");
-        }
-        let is_behind = Command::new("bindfs").arg("--version").output().is_ok();
-        if !is_behind {
-            skip("soak: a stuck and a slow backend", "there is no bindfs");
+            cannot_run("a small disk cannot be mounted here");
         }
         fs::create_dir_all(disk.join("place")).unwrap();
-        let mut second =
-            Self { place, disk, bindfs: None, is_small, is_behind, fault: Fault::None };
-        if !is_behind {
-            fs::remove_dir(&second.place).unwrap();
-            std::os::unix::fs::symlink(second.disk.join("place"), &second.place).unwrap();
-        }
+        let mut second = Self { place, disk, bindfs: None, fault: Fault::None };
         second.start();
         second
     }
 
     fn start(&mut self) {
-        if !self.is_behind {
-            return;
-        }
         let mut command = Command::new("bindfs");
         command.arg("-f").arg(self.disk.join("place")).arg(&self.place);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -114,18 +100,13 @@ impl FaultyBackend {
         }
     }
 
-    fn random_fault(&self, random: &mut Random) -> Fault {
-        let fault = match random.below(20) {
+    fn random_fault(random: &mut Random) -> Fault {
+        match random.below(20) {
             0..3 => Fault::Cut,
             3..6 => Fault::Full,
             6..8 => Fault::Stuck,
             8..11 => Fault::Slow,
             _ => Fault::None,
-        };
-        match fault {
-            Fault::Full if !self.is_small => Fault::None,
-            Fault::Stuck | Fault::Slow if !self.is_behind => Fault::None,
-            fault => fault,
         }
     }
 
@@ -134,13 +115,10 @@ impl FaultyBackend {
         self.fault = fault;
         match fault {
             Fault::None | Fault::Slow => {}
-            Fault::Cut if self.is_behind => {
+            Fault::Cut => {
                 self.signal(Signal::KILL);
                 drop(self.bindfs.take().unwrap().wait());
                 detach(&self.place);
-            }
-            Fault::Cut => {
-                fs::rename(self.disk.join("place"), self.disk.join("away")).unwrap();
             }
             Fault::Full => {
                 let mut file = fs::File::create(self.disk.join("filler")).unwrap();
@@ -154,8 +132,7 @@ impl FaultyBackend {
     fn heal(&mut self) {
         match std::mem::replace(&mut self.fault, Fault::None) {
             Fault::None => {}
-            Fault::Cut if self.is_behind => self.start(),
-            Fault::Cut => fs::rename(self.disk.join("away"), self.disk.join("place")).unwrap(),
+            Fault::Cut => self.start(),
             Fault::Full => fs::remove_file(self.disk.join("filler")).unwrap(),
             Fault::Stuck | Fault::Slow => self.signal(Signal::CONT),
         }
@@ -168,9 +145,7 @@ impl Drop for FaultyBackend {
             drop((child.kill(), child.wait()));
             detach(&self.place);
         }
-        if self.is_small {
-            detach(&self.disk);
-        }
+        detach(&self.disk);
     }
 }
 
@@ -195,7 +170,6 @@ struct Soak<'w> {
     second: FaultyBackend,
     writers: Vec<Writer>,
     random: Random,
-    python: bool,
     is_encrypted: bool,
 }
 
@@ -223,11 +197,7 @@ impl<'w> Soak<'w> {
             world.volume(&["b1", "b2"], policy)
         };
         let writers = (0..WRITERS).map(|n| Writer::new(&format!("w{n}"), seed * 100 + n)).collect();
-        let python = Command::new("python3").arg("--version").output().is_ok();
-        if !python {
-            skip("soak: shared mappings", "there is no python3");
-        }
-        Self { volume, second, writers, random: Random::new(seed), python, is_encrypted }
+        Self { volume, second, writers, random: Random::new(seed), is_encrypted }
     }
 
     fn at(&self) -> PathBuf {
@@ -308,7 +278,7 @@ impl<'w> Soak<'w> {
             }
         }
         self.second.heal();
-        let fault = self.second.random_fault(&mut self.random);
+        let fault = FaultyBackend::random_fault(&mut self.random);
         let death = match self.random.below(10) {
             0..7 => Death::Working,
             7 => Death::Unmounting,
@@ -328,7 +298,6 @@ impl<'w> Soak<'w> {
         let unmount_for = Duration::from_millis(self.random.below(250) as u64);
         let stop = AtomicBool::new(false);
         let mut writers = std::mem::take(&mut self.writers);
-        let python = self.python;
         std::thread::scope(|scope| {
             let (at, stop) = (&at, &stop);
             let work = writers.iter_mut().map(|writer| {
@@ -336,7 +305,7 @@ impl<'w> Soak<'w> {
                     let mut steps = 0u32;
                     while !stop.load(Ordering::Acquire) {
                         steps += 1;
-                        let done = if python && steps.is_multiple_of(60) {
+                        let done = if steps.is_multiple_of(60) {
                             writer.map(at, &map)
                         } else {
                             writer.step(at)
@@ -502,9 +471,7 @@ fn what_fsync_acknowledged_survives_kill_9_on_encrypted_backends() {
 }
 
 fn soak(cycles: u64, is_encrypted: bool) {
-    let Some(world) = World::mountable("soak::what_fsync_acknowledged_survives_kill_9") else {
-        return;
-    };
+    let world = World::mountable();
     let (cycles, seed) = (number("CAIRN_SOAK_CYCLES", cycles), number("CAIRN_SEED", 0x00ca_1127));
     eprintln!("CAIRN_SEED={seed}, {cycles} cycles");
     let start = Instant::now();

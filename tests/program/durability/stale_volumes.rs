@@ -34,10 +34,10 @@ fn diverged(world: &World) -> (Volume<'_>, Mount<'_>) {
     let mount = volume.mount();
     for n in 3..7 {
         mount.try_write(n).unwrap();
-        volume.cairn(&["checkpoint", "--now"]);
+        volume.cairn(&["checkpoint", "--now"]).may_fail();
     }
     set_reachable(world, true);
-    volume.cairn(&["heal"]);
+    volume.cairn(&["heal"]).may_fail();
     wait_until("the conflict is detected", || volume.conditions().contains(&"conflict".into()));
     volume.cairn(&["heal", "--wait"]).ok();
     (volume, mount)
@@ -45,7 +45,7 @@ fn diverged(world: &World) -> (Volume<'_>, Mount<'_>) {
 
 #[test]
 fn stale_copy_fast_forwards_and_keeps_newer_data() {
-    let Some(world) = World::mountable("stale_volumes::old_copy") else { return };
+    let world = World::mountable();
     let volume = behind(&world);
     let (mount, run) = volume.mount_apart(&[]);
     assert!(run.stderr.contains("was behind"), "{run:?}");
@@ -57,7 +57,7 @@ fn stale_copy_fast_forwards_and_keeps_newer_data() {
 
 #[test]
 fn a_laptop_and_a_desktop_take_turns() {
-    let Some(world) = World::mountable("stale_volumes::turns") else { return };
+    let world = World::mountable();
     let laptop = world.volume(&["b", "c"], "");
     write_files(&laptop.mount().at, 0..1);
     let (desktop, _) = world.recover("b", "desktop");
@@ -71,7 +71,7 @@ fn a_laptop_and_a_desktop_take_turns() {
 
 #[test]
 fn conflict_keeps_both_sides_until_resolved() {
-    let Some(world) = World::mountable("stale_volumes::keep_mine") else { return };
+    let world = World::mountable();
     let (volume, mount) = diverged(&world);
     volume.cairn(&["status", "--check"]).fails(6, &["diverged"]);
     assert!(volume.cairn(&["status"]).ok().stdout.contains("CONFLICT"));
@@ -107,7 +107,7 @@ fn conflict_keeps_both_sides_until_resolved() {
 
 #[test]
 fn keeping_their_side_replaces_the_tree() {
-    let Some(world) = World::mountable("stale_volumes::keep_theirs") else { return };
+    let world = World::mountable();
     let (volume, mount) = diverged(&world);
     volume.cairn(&["conflict", "resolve", "--keep", "theirs"]).fails(5, &["unmount it"]);
     mount.umount().ok();
@@ -117,13 +117,13 @@ fn keeping_their_side_replaces_the_tree() {
     wait_until("the status is ok", || volume.status()["state"] == "ok");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
-    world.recover("c", "again").0.mount().assert_files(&[0, 1, 2]);
+    world.recover_without(&["b"], "c", "again").mount().assert_files(&[0, 1, 2]);
 }
 
 #[test]
 fn a_crash_during_a_fast_forward_loses_nothing() {
     for point in ["rebuild.staged", "rebuild.moved:1", "rebuild.moved:2", "rebuild.moved:3"] {
-        let Some(world) = World::mountable("stale_volumes::crash") else { return };
+        let world = World::mountable();
         let volume = behind(&world);
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(["sync", "--volume", &volume.text()]).env("CAIRN_CRASH_AT", point);
@@ -136,7 +136,7 @@ fn a_crash_during_a_fast_forward_loses_nothing() {
 
 #[test]
 fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
-    let Some(world) = World::mountable("stale_volumes::foreign_files") else { return };
+    let world = World::mountable();
     let urls = [world.backend_url("b"), world.archives_url("car", "c")];
     let volume = world.volume_on(&urls, "min=3,target=3,on_degraded=fail");
     write_files(&volume.mount().at, 0..3);
@@ -173,7 +173,7 @@ fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
 
 #[test]
 fn corrupt_wal_is_repaired_from_local_checkpoints() {
-    let Some(world) = World::mountable("stale_volumes::log") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "");
     set_reachable(&world, false);
     let mount = volume.mount();
@@ -208,7 +208,7 @@ fn corrupt_wal_is_repaired_from_local_checkpoints() {
 
 #[test]
 fn recovery_restores_settings_and_lists_hooks() {
-    let Some(world) = World::mountable("stale_volumes::settings") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     volume.set(&["replication.collect_grace_s=2592000", "replication.automatic=false"]);
     let path = volume.dir.join("cairn.toml");
@@ -232,7 +232,7 @@ fn recovery_restores_settings_and_lists_hooks() {
 /// and `c`, and lists `b` a second time with a trailing slash.
 #[test]
 fn first_release_volume_merges_duplicate_backend() {
-    let Some(world) = World::mountable("stale_volumes::released") else { return };
+    let world = World::mountable();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/released-volume.tar.gz");
     let mut tar = world.command("tar");
     tar.args(["--no-same-owner", "-xzf", archive]);

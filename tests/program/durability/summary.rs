@@ -8,7 +8,7 @@ use crate::support::{Random, World, all_read, run, write_files};
 
 #[test]
 fn file_with_a_missing_leaf_is_not_readable() {
-    let Some(world) = World::mountable("summary::leaf") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     let data = Random::new(1).bytes(3 << 20);
@@ -27,7 +27,7 @@ fn file_with_a_missing_leaf_is_not_readable() {
 
 #[test]
 fn deleted_open_file_is_not_counted() {
-    let Some(world) = World::mountable("summary::orphan") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     fs::write(mount.path("kept"), [1; 100]).unwrap();
@@ -42,7 +42,7 @@ fn deleted_open_file_is_not_counted() {
 
 #[test]
 fn full_download_names_a_corrupt_file_and_fetches_the_others() {
-    let Some(world) = World::mountable("summary::full") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     let data = Random::new(1).bytes(3 << 20);
@@ -61,7 +61,7 @@ fn full_download_names_a_corrupt_file_and_fetches_the_others() {
 
 #[test]
 fn damaged_newest_checkpoint_is_no_success() {
-    let Some(world) = World::mountable("summary::checkpoint") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     for number in [1, 2] {
         world.run_ok("sh", &["-c", "grep -rla ^PAR1 b/blocks >earlier || true"]);
@@ -79,7 +79,7 @@ fn damaged_newest_checkpoint_is_no_success() {
 
 #[test]
 fn file_of_a_cache_with_one_copy_survives_two_recoveries() {
-    let Some(world) = World::mountable("summary::cache") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=1");
     let mount = volume.mount_with(&["--local-role", "cache"]);
     mount.try_write(1).unwrap();
@@ -93,7 +93,7 @@ fn file_of_a_cache_with_one_copy_survives_two_recoveries() {
 
 #[test]
 fn damage_inside_the_journal_is_no_success() {
-    let Some(world) = World::mountable("summary::journal") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["commit.replicate_open_s=3600", "checkpoint.delta_interval_s=3600"]);
     let mount = volume.mount();
@@ -121,7 +121,7 @@ fn damage_inside_the_journal_is_no_success() {
 
 #[test]
 fn interrupted_recovery_keeps_its_downloads() {
-    let Some(world) = World::mountable("summary::resume") else { return };
+    let world = World::mountable();
     let mount = world.volume(&["b"], "min=2,target=2").mount();
     mount.try_write(1).unwrap();
     mount.umount().ok();

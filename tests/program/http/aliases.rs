@@ -10,7 +10,7 @@ use crate::support::{HttpMount, World, token};
 
 #[test]
 fn root_routes_match_those_below_api() {
-    let Some(world) = World::mountable("aliases::root") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

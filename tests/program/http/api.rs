@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::backends::s3::certificates;
-use crate::support::{HttpMount, HttpResponse, World, detach, run, skip, token, wait_until};
+use crate::support::{HttpMount, HttpResponse, World, cannot_run, detach, run, token, wait_until};
 
 impl HttpMount<'_> {
     fn get(&self, path: &str) -> HttpResponse {
@@ -91,7 +91,7 @@ fn settled(mut value: Value) -> Value {
 
 #[test]
 fn api_matches_cli_output() {
-    let Some(world) = World::mountable("api::answers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3");
     let site = HttpMount::new(&volume);
     fs::create_dir(site.mount.path("d")).unwrap();
@@ -158,7 +158,7 @@ fn api_matches_cli_output() {
 
 #[test]
 fn every_documented_route_responds_and_requires_auth() {
-    let Some(world) = World::mountable("api::document") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let document = site.get("/api/openapi.json").json();
@@ -203,7 +203,7 @@ fn every_documented_route_responds_and_requires_auth() {
 
 #[test]
 fn revoked_token_and_bad_requests_are_rejected() {
-    let Some(world) = World::mountable("api::tokens") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let operator = token(&volume, "ann", "operator");
@@ -245,7 +245,7 @@ fn revoked_token_and_bad_requests_are_rejected() {
 
 #[test]
 fn browser_sign_in_is_single_use_and_csrf_protected() {
-    let Some(world) = World::mountable("api::browser") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     fs::write(site.mount.path("<b>file"), "one").unwrap();
@@ -295,7 +295,7 @@ fn browser_sign_in_is_single_use_and_csrf_protected() {
 
 #[test]
 fn remote_listener_needs_token_and_tls() {
-    let Some(world) = World::mountable("api::strangers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let at = world.make_dir("mnt");
     let mount = |listen: &str| volume.cairn(&["mount", at.to_str().unwrap(), "--http", listen]);
@@ -345,7 +345,7 @@ pub fn changed(
 
 #[test]
 fn http_operations_are_audited() {
-    let Some(world) = World::mountable("api::operations") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     fs::create_dir(site.mount.path("d")).unwrap();
@@ -435,7 +435,7 @@ fn http_operations_are_audited() {
 
 #[test]
 fn idempotency_key_applies_change_once() {
-    let Some(world) = World::mountable("api::key") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let bearer = format!("Bearer {}", token(&volume, "ann", "admin"));
@@ -458,7 +458,7 @@ fn idempotency_key_applies_change_once() {
 
 #[test]
 fn uploads_are_atomic_and_reads_support_ranges() {
-    let Some(world) = World::mountable("api::files") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
@@ -504,7 +504,7 @@ fn uploads_are_atomic_and_reads_support_ranges() {
 
 #[test]
 fn replace_and_delete_honor_preconditions() {
-    let Some(world) = World::mountable("api::replace") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
@@ -562,7 +562,7 @@ fn replace_and_delete_honor_preconditions() {
 
 #[test]
 fn chunked_upload_resumes_after_crash() {
-    let Some(world) = World::mountable("api::pieces") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
@@ -631,7 +631,7 @@ fn chunked_upload_resumes_after_crash() {
 
 #[test]
 fn tree_export_and_import_over_http() {
-    let Some(world) = World::mountable("api::archive") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
@@ -671,10 +671,10 @@ fn tree_export_and_import_over_http() {
 
 #[test]
 fn a_renewed_certificate_is_used_by_the_running_mount() {
-    let Some(world) = World::mountable("api::renewal") else { return };
+    let world = World::mountable();
     let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
     let [Some(one), Some(two)] = made else {
-        return skip("api::renewal", "openssl cannot be run");
+        cannot_run("openssl cannot be run");
     };
     let volume = world.volume(&["b"], "min=1,target=2");
     let (cert, key) = (world.path("cert.pem"), world.path("key.pem"));
@@ -702,7 +702,7 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
 
 #[test]
 fn event_stream_is_live_and_resumable() {
-    let Some(world) = World::mountable("api::stream") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let first = |head: &[(&str, &str)]| {
@@ -735,7 +735,7 @@ fn event_stream_is_live_and_resumable() {
 
 #[test]
 fn api_doc_commands_work() {
-    let Some(world) = World::mountable("api::page") else { return };
+    let world = World::mountable();
     let page = include_str!("../../../src/docs/reference/api.md");
     let block = page.split("<!-- tested -->\n```sh\n").nth(1).unwrap();
     let port = crate::support::free_port();

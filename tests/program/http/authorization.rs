@@ -8,7 +8,7 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::support::{HttpMount, Volume, World, run, skip, token};
+use crate::support::{HttpMount, Volume, World, cannot_run, run, token};
 
 fn token_of(volume: &Volume<'_>, name: &str, role: &str, user: &str) -> String {
     let words = ["--json", "token", "create", name, "--role", role, "--user", user];
@@ -17,9 +17,9 @@ fn token_of(volume: &Volume<'_>, name: &str, role: &str, user: &str) -> String {
 
 #[test]
 fn user_token_has_that_users_permissions() {
-    let Some(world) = World::mountable("authorization::user") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip("authorization::user", "only root gives files to others");
+        cannot_run("only root gives files to others");
     }
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -88,7 +88,7 @@ fn run_in(world: &World, of: &Command) -> i32 {
 
 #[test]
 fn tree_and_backend_archives_round_trip() {
-    let Some(world) = World::mountable("authorization::archives") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

@@ -11,7 +11,7 @@ use crate::support::{HttpMount, World, difference, make_tree, snapshot, token, w
 
 #[test]
 fn backend_is_exported_and_imported_inside_the_backup_folder() {
-    let Some(world) = World::mountable("backups::routes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=2,max=3,prefer=b");
     let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
@@ -91,7 +91,7 @@ fn backend_is_exported_and_imported_inside_the_backup_folder() {
 
 #[test]
 fn damaged_backup_is_reported_and_the_rest_is_imported() {
-    let Some(world) = World::mountable("backups::damaged") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -140,7 +140,7 @@ fn damaged_backup_is_reported_and_the_rest_is_imported() {
 
 #[test]
 fn schedules_and_versions_work_over_http() {
-    let Some(world) = World::mountable("backups::schedules") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));

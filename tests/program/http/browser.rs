@@ -1,12 +1,11 @@
 //! Tests of the dashboard in a real browser.
 
 use std::fs;
-use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
 use super::dashboard_restores::restore_point;
-use crate::support::{Chromium, HttpMount, VIEWPORTS, Volume, World, skip, wait_until};
+use crate::support::{Chromium, HttpMount, VIEWPORTS, Volume, World, installed, wait_until};
 
 /// A file name too long for any column.
 const LONG: &str = "minutes of the general assembly of the society for the care of very long file names, \
@@ -19,22 +18,15 @@ fn enter(browser: &Chromium, volume: &Volume<'_>) {
 }
 
 /// Returns the source of axe-core, the accessibility checker.
-fn rules(test: &str) -> Option<String> {
-    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    let path = root.join("target/npm/node_modules/axe-core/axe.min.js");
-    let found = fs::read_to_string(&path).ok();
-    if found.is_none() {
-        skip(test, "axe-core is missing (npm install --prefix target/npm axe-core@4.14.1)");
-    }
-    found
+fn rules() -> String {
+    fs::read_to_string(installed("npm/node_modules/axe-core/axe.min.js")).unwrap()
 }
 
 #[test]
 fn pages_are_accessible_on_desktop_dark_and_mobile() {
-    const TEST: &str = "browser::looks";
-    let Some(world) = World::mountable(TEST) else { return };
-    let Some(rules) = rules(TEST) else { return };
-    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let world = World::mountable();
+    let rules = rules();
+    let browser = Chromium::start(&world);
     let volume = world.volume(&["b", "a-backend-whose-name-is-rather-long"], "min=2,target=3");
     let site = HttpMount::new(&volume);
     fs::create_dir_all(site.mount.path("a/b")).unwrap();
@@ -118,9 +110,8 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
 
 #[test]
 fn deleted_file_is_restored_in_three_clicks() {
-    const TEST: &str = "browser::undelete";
-    let Some(world) = World::mountable(TEST) else { return };
-    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let world = World::mountable();
+    let browser = Chromium::start(&world);
     let volume = world.volume(&["b"], "min=2,target=2");
     // The default, which the harness turns off.
     volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
@@ -154,9 +145,8 @@ fn deleted_file_is_restored_in_three_clicks() {
 
 #[test]
 fn browser_uploads_replicates_and_shows_outage() {
-    const TEST: &str = "browser::visit";
-    let Some(world) = World::mountable(TEST) else { return };
-    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let world = World::mountable();
+    let browser = Chromium::start(&world);
     let volume = world.volume(&["b", "c"], "min=1,target=2");
     volume.probe_often();
     let site = HttpMount::new(&volume);
@@ -230,9 +220,8 @@ fn browser_uploads_replicates_and_shows_outage() {
 
 #[test]
 fn browser_edits_settings_bulk_copies_and_drains() {
-    const TEST: &str = "browser::upkeep";
-    let Some(world) = World::mountable(TEST) else { return };
-    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let world = World::mountable();
+    let browser = Chromium::start(&world);
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let site = HttpMount::new(&volume);
     let open = |path: &str| browser.open(&format!("{}{path}", site.url));
@@ -269,9 +258,8 @@ fn browser_edits_settings_bulk_copies_and_drains() {
 
 #[test]
 fn ui_works_by_keyboard_and_without_scripts() {
-    const TEST: &str = "browser::keys";
-    let Some(world) = World::mountable(TEST) else { return };
-    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let world = World::mountable();
+    let browser = Chromium::start(&world);
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     enter(&browser, &volume);

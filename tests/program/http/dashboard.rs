@@ -95,7 +95,7 @@ pub fn assert_marked(response: &HttpResponse, name: &str, value: &str) {
 
 #[test]
 fn pages_render_without_scripts_and_respect_roles() {
-    let Some(world) = World::mountable("dashboard::pages") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
@@ -200,7 +200,7 @@ fn pages_render_without_scripts_and_respect_roles() {
 
 #[test]
 fn forms_match_cli_and_report_outcome() {
-    let Some(world) = World::mountable("dashboard::forms") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let cookie = site.sign_in(&token(&volume, "ann", "admin"));
@@ -336,7 +336,7 @@ fn forms_match_cli_and_report_outcome() {
 
 #[test]
 fn files_are_sorted_edited_and_restored() {
-    let Some(world) = World::mountable("dashboard::files") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,wait_on=fsync");
     let site = HttpMount::new(&volume);
     let at = |path: &str| site.mount.path(path);
@@ -425,7 +425,7 @@ fn files_are_sorted_edited_and_restored() {
 
 #[test]
 fn backups_are_scheduled_browsed_and_restored() {
-    let Some(world) = World::mountable("dashboard::backups") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
@@ -476,8 +476,8 @@ fn backups_are_scheduled_browsed_and_restored() {
 
 #[test]
 fn private_kubo_gives_no_public_link() {
-    let Some(world) = World::mountable("dashboard::kubo") else { return };
-    let Some(kubo) = KuboDaemon::start(&world, "dashboard::kubo") else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
     let volume = world.volume(&[], "min=2,target=2");
     let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
@@ -490,7 +490,7 @@ fn private_kubo_gives_no_public_link() {
 
 #[test]
 fn removable_disk_is_ejected() {
-    let Some(world) = World::mountable("dashboard::eject") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     volume.cairn(&["backend", "set", "b", "removable=1"]).ok();
     let site = HttpMount::new(&volume);

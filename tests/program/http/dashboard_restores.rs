@@ -61,7 +61,7 @@ fn link(page: &str, label: &str) -> String {
 
 #[test]
 fn deleted_paths_are_listed_browsed_and_restored() {
-    let Some(world) = World::mountable("dashboard::deleted") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let at = |path: &str| site.mount.path(path);
@@ -116,7 +116,7 @@ fn deleted_paths_are_listed_browsed_and_restored() {
 
 #[test]
 fn preview_matches_the_restore() {
-    let Some(world) = World::mountable("dashboard::preview") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,wait_on=fsync");
     let site = HttpMount::new(&volume);
     let at = |path: &str| site.mount.path(path);
@@ -167,7 +167,7 @@ fn preview_matches_the_restore() {
 
 #[test]
 fn trash_is_offered_without_restore_points() {
-    let Some(world) = World::mountable("dashboard::trash") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.cairn(&["config", "set", "restore_points.interval_s=0"]).ok();
     let site = HttpMount::new(&volume);
@@ -187,7 +187,7 @@ fn trash_is_offered_without_restore_points() {
 
 #[test]
 fn only_the_owner_adds_a_backup_folder() {
-    let Some(world) = World::mountable("dashboard::folders") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let owner = owner(&site, &volume);
@@ -217,7 +217,7 @@ fn only_the_owner_adds_a_backup_folder() {
 
 #[test]
 fn passphrase_of_a_backup_is_not_stored() {
-    let Some(world) = World::mountable("dashboard::passphrase") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let owner = owner(&site, &volume);
@@ -246,7 +246,7 @@ fn passphrase_of_a_backup_is_not_stored() {
 
 #[test]
 fn encrypted_backup_is_unlocked_and_downloaded() {
-    let Some(world) = World::mountable("dashboard::download") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);
     let at = |path: &str| site.mount.path(path);

@@ -10,7 +10,7 @@ use reqwest::Method;
 use reqwest::header::{CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderMap};
 use tokio::runtime::Runtime;
 
-use crate::support::{Volume, World, http_client, run, skip, wait_until};
+use crate::support::{Volume, World, cannot_run, http_client, run, wait_until};
 
 /// A `cairn` process that serves HTTP until it is interrupted or dropped.
 pub struct Gateway {
@@ -110,7 +110,7 @@ fn fill(at: &std::path::Path) {
 
 #[test]
 fn gateway_serves_current_public_files_by_path() {
-    let Some(world) = World::mountable("gateway::files") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fill(&mount.at);
@@ -180,7 +180,7 @@ fn gateway_serves_current_public_files_by_path() {
 
 #[test]
 fn gateway_serves_cids_from_any_location() {
-    let Some(world) = World::mountable("gateway::cid") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fill(&mount.at);
@@ -222,7 +222,7 @@ fn gateway_serves_cids_from_any_location() {
     fs::write(&file, &car).unwrap();
     world.cairn(&["car", "verify", file.to_str().unwrap()]).ok();
     if Command::new("ipfs-car").arg("--version").output().is_err() {
-        skip("gateway::ipfs-car", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
+        cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     } else {
         let mut list = world.command("ipfs-car");
         list.args(["blocks", file.to_str().unwrap()]);
@@ -239,7 +239,7 @@ fn gateway_serves_cids_from_any_location() {
 
 #[test]
 fn remote_gateway_needs_tokens_and_tls() {
-    let Some(world) = World::mountable("gateway::door") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.at.join("f"), "f").unwrap();

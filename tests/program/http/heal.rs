@@ -9,7 +9,7 @@ use crate::support::{HttpMount, World, token, wait_until};
 
 #[test]
 fn heal_applies_both_backend_and_path() {
-    let Some(world) = World::mountable("heal::scope") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,exclude=c");
     let http = HttpMount::new(&volume);
     fs::create_dir(http.mount.path("d")).unwrap();

@@ -12,7 +12,7 @@ use crate::support::{HttpMount, World, run, token, wait_until};
 
 #[test]
 fn ipfs_kit_requests_take_effect() {
-    let Some(world) = World::mountable("ipfs_kit::requests") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

@@ -11,7 +11,7 @@ use crate::support::{HttpMount, World, token};
 
 #[test]
 fn snapshots_trash_quotas_gc_and_fsck_work_over_http() {
-    let Some(world) = World::mountable("maintenance::routes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
@@ -93,7 +93,7 @@ fn snapshots_trash_quotas_gc_and_fsck_work_over_http() {
 
 #[test]
 fn created_token_never_exceeds_its_creator() {
-    let Some(world) = World::mountable("maintenance::tokens") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

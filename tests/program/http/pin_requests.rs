@@ -10,13 +10,9 @@ use crate::support::{HttpMount, KuboDaemon, World, token, wait_until};
 
 #[test]
 fn kubo_pins_and_unpins_through_volume() {
-    let Some(world) = World::mountable("pin_requests::kubo") else { return };
-    let Some(ours) = KuboDaemon::start_as(&world, "pin_requests::kubo", "ours", true) else {
-        return;
-    };
-    let Some(theirs) = KuboDaemon::start_as(&world, "pin_requests::kubo", "theirs", true) else {
-        return;
-    };
+    let world = World::mountable();
+    let ours = KuboDaemon::start_as(&world, "ours", true);
+    let theirs = KuboDaemon::start_as(&world, "theirs", true);
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "kubo", "admin");

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::http::gateway::Gateway;
 use crate::support::{
-    HttpMount, KuboDaemon, Mount, Run, Volume, World, run, skip, token, wait_until,
+    HttpMount, KuboDaemon, Mount, Run, Volume, World, cannot_run, run, token, wait_until,
 };
 
 const NOBODY: u32 = 65534;
@@ -25,14 +25,13 @@ const SECRET: &str = "classified";
 const PRIVATE_FILES: [&str; 4] = ["own", "closed/sub/classified-name", "not-group", "not-nobody"];
 
 /// Creates a world that other users can enter.
-fn shared_world(test: &str) -> Option<World> {
-    let world = World::mountable(test)?;
+fn shared_world() -> World {
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        skip(test, "only root can act as another user");
-        return None;
+        cannot_run("only root can act as another user");
     }
     chmod(&world.path(""), 0o755);
-    Some(world)
+    world
 }
 
 fn chmod(path: &Path, mode: u32) {
@@ -110,7 +109,7 @@ fn inline_directory(target: &str) -> Cid {
 
 #[test]
 fn gateway_hides_private_files_from_other_users() {
-    let Some(world) = shared_world("privacy::gateway") else { return };
+    let world = shared_world();
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
@@ -156,7 +155,7 @@ fn gateway_hides_private_files_from_other_users() {
 
 #[test]
 fn gateway_serves_cids_while_they_are_public() {
-    let Some(world) = shared_world("privacy::public_cids") else { return };
+    let world = shared_world();
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
@@ -186,7 +185,7 @@ fn gateway_serves_cids_while_they_are_public() {
 
 #[test]
 fn responses_to_tokens_stay_out_of_shared_caches() {
-    let Some(world) = World::mountable("privacy::caches") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fs::write(mount.path("f"), "f").unwrap();
@@ -208,7 +207,7 @@ fn responses_to_tokens_stay_out_of_shared_caches() {
 
 #[test]
 fn node_without_tokens_serves_only_its_user() {
-    let Some(world) = shared_world("privacy::node") else { return };
+    let world = shared_world();
     for (options, expected) in [(&[][..], 403), (&["--insecure"], 200)] {
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(["serve", "--store", "store", "--listen", "127.0.0.1:0"]).args(options);
@@ -229,7 +228,7 @@ fn node_without_tokens_serves_only_its_user() {
 
 #[test]
 fn user_token_reveals_only_what_its_user_can_see() {
-    let Some(world) = shared_world("privacy::api") else { return };
+    let world = shared_world();
     let volume = world.volume(&["a"], POLICY);
     let site = HttpMount::new(&volume);
     fill(&site.mount);
@@ -315,7 +314,7 @@ fn user_token_reveals_only_what_its_user_can_see() {
 
 #[test]
 fn directory_cid_needs_read_access_to_the_whole_tree() {
-    let Some(world) = shared_world("privacy::xattr") else { return };
+    let world = shared_world();
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
@@ -336,7 +335,7 @@ fn directory_cid_needs_read_access_to_the_whole_tree() {
 
 #[test]
 fn snapshot_keeps_ancestor_access_restrictions() {
-    let Some(world) = shared_world("privacy::snapshots") else { return };
+    let world = shared_world();
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
@@ -370,7 +369,7 @@ fn snapshot_keeps_ancestor_access_restrictions() {
 
 #[test]
 fn exports_trash_and_folders_are_private() {
-    let Some(world) = shared_world("privacy::folders") else { return };
+    let world = shared_world();
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
@@ -394,8 +393,8 @@ fn exports_trash_and_folders_are_private() {
 
 #[test]
 fn public_backend_warns_until_accepted() {
-    let Some(world) = World::mountable("privacy::public_backend") else { return };
-    let Some(kubo) = KuboDaemon::start_as(&world, "privacy::kubo", "online", true) else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start_as(&world, "online", true);
     let url = |name: &str| format!("{}?id={name}&domain={name}", kubo.url(name));
     let warned = |run: Run, id: &str| {
         let stderr = run.ok().stderr;
@@ -427,9 +426,9 @@ fn public_backend_warns_until_accepted() {
 
 #[test]
 fn kubo_is_private_unless_it_serves_blocks() {
-    let Some(world) = World::mountable("privacy::private_kubo") else { return };
-    let Some(offline) = KuboDaemon::start(&world, "privacy::private_kubo") else { return };
-    let Some(mut online) = KuboDaemon::start_as(&world, "privacy", "online", true) else { return };
+    let world = World::mountable();
+    let offline = KuboDaemon::start(&world);
+    let mut online = KuboDaemon::start_as(&world, "online", true);
     let volume = world.volume(&["a"], POLICY);
     volume.probe_often();
     let _mount = volume.mount();

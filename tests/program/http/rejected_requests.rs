@@ -8,7 +8,7 @@ use crate::support::{HttpMount, World, token};
 
 #[test]
 fn client_rejected_mid_upload_receives_error() {
-    let Some(world) = World::mountable("rejected_requests::sending") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);
     let (admin, viewer) = (token(&volume, "ann", "admin"), token(&volume, "eve", "viewer"));

@@ -76,7 +76,7 @@ fn a_volume_is_served_over_http_without_a_mount() {
 
 #[test]
 fn dashboard_is_served_temporarily_on_demand() {
-    let Some(world) = World::mountable("serve::beside_a_mount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.at.join("one"), "first").unwrap();

@@ -6,7 +6,7 @@ use crate::support::{HttpMount, World, token};
 
 #[test]
 fn finished_upload_errors_and_method_override_follow_the_protocol() {
-    let Some(world) = World::mountable("tus::protocol") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "admin", "admin"));

@@ -49,7 +49,7 @@ fn operations(document: &Value) -> Vec<(Method, &str, &Value)> {
 
 #[test]
 fn every_route_refuses_harmful_input_and_is_in_the_reference() {
-    let Some(world) = World::mountable("unknown_input::all") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -156,7 +156,7 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
 
 #[test]
 fn other_routes_ignore_unknown_input_and_name_it() {
-    let Some(world) = World::mountable("unknown_input::ignored") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -204,7 +204,7 @@ fn other_routes_ignore_unknown_input_and_name_it() {
 
 #[test]
 fn requests_of_the_first_release_keep_their_results() {
-    let Some(world) = World::mountable("unknown_input::released") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -244,7 +244,7 @@ fn requests_of_the_first_release_keep_their_results() {
 
 #[test]
 fn options_take_effect() {
-    let Some(world) = World::mountable("unknown_input::options") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -290,7 +290,7 @@ fn options_take_effect() {
 #[test]
 fn settings_round_trip() {
     const PATH: &str = "/api/replication/settings";
-    let Some(world) = World::mountable("unknown_input::settings") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

@@ -12,7 +12,7 @@ use cairnfs::runtime::failpoint::NAMES;
 
 use crate::resources::full_disk::Disk;
 use crate::support::{
-    Entry, Random, Run, Volume, World, detach, difference, make_tree, run, skip, snapshot,
+    Entry, Random, Run, Volume, World, cannot_run, detach, difference, make_tree, run, snapshot,
     wait_until,
 };
 
@@ -103,16 +103,15 @@ impl<'w> Site<'w> {
 
 impl Drop for Site<'_> {
     fn drop(&mut self) {
-        self.volume.cairn(&["umount", "--force"]);
+        drop(self.volume.cairn(&["umount", "--force"]));
         detach(&self.folder);
     }
 }
 
 #[test]
 fn folder_goes_in_and_out_with_all_attributes() {
-    let test = "adopt::attributes";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(_disk) = Disk::new(test, &world, "disk", 256) else { return };
+    let world = World::mountable();
+    let _disk = Disk::new(&world, "disk", 256);
     let site = Site::new(&world, "disk");
     make_tree(&site.folder);
     site.sh("setfacl -m u:7:r,d:g:8:rx . deep; setfacl -m u:9:rw small; chmod 555 deep/er/and
@@ -147,9 +146,8 @@ fn folder_goes_in_and_out_with_all_attributes() {
 
 #[test]
 fn folder_larger_than_the_free_space_moves_both_ways() {
-    let test = "adopt::space";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 360) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 360);
     let site = Site::new(&world, "disk");
     site.write_photos(18, 10);
     site.sh("mkdir album; ln photo* album");
@@ -179,9 +177,8 @@ fn folder_larger_than_the_free_space_moves_both_ways() {
 
 #[test]
 fn encrypted_cache_adopts_more_than_its_disk_holds() {
-    let test = "adopt::cache";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 144) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 144);
     let mut site = Site::new(&world, "home");
     site.volume.dir = disk.at.join("volume");
     site.backend.push_str("&encrypt=1");
@@ -193,9 +190,9 @@ fn encrypted_cache_adopts_more_than_its_disk_holds() {
     site.assert_has(&before);
 }
 
-fn interrupt_at_every_point(test: &str, cuts_power: bool) {
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
+fn interrupt_at_every_point(cuts_power: bool) {
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 256);
     let points = |verb| NAMES.iter().filter(move |name| name.starts_with(verb));
     let later = ["adopt.committed:3", "adopt.set_aside:6", "adopt.unlinked:6"];
     let pairs = points("adopt.").chain(&later).zip(points("leave.").cycle());
@@ -220,17 +217,17 @@ fn interrupt_at_every_point(test: &str, cuts_power: bool) {
 
 #[test]
 fn moves_resume_after_a_kill_at_any_point() {
-    interrupt_at_every_point("adopt::kill", false);
+    interrupt_at_every_point(false);
 }
 
 #[test]
 fn moves_resume_after_a_power_cut_at_any_point() {
-    interrupt_at_every_point("adopt::power", true);
+    interrupt_at_every_point(true);
 }
 
 #[test]
 fn progress_advances_while_one_file_uploads() {
-    let Some(world) = World::mountable("adopt::progress") else { return };
+    let world = World::mountable();
     let mut site = Site::new(&world, "home");
     site.backend += "&bandwidth=1MB/s";
     site.write_photos(1, 32);
@@ -241,7 +238,7 @@ fn progress_advances_while_one_file_uploads() {
 
 #[test]
 fn unfinished_departure_has_one_advice() {
-    let Some(world) = World::mountable("adopt::unfinished_leave") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     site.write_photos(2, 1);
     site.adopt().ok();
@@ -254,7 +251,7 @@ fn unfinished_departure_has_one_advice() {
 
 #[test]
 fn leave_undoes_an_unfinished_adoption() {
-    let Some(world) = World::mountable("adopt::undo") else { return };
+    let world = World::mountable();
     let points =
         ["adopt.copied:4", "adopt.protected", "adopt.unlinked:5", "adopt.directory_removed"];
     for (number, point) in points.into_iter().enumerate() {
@@ -269,7 +266,7 @@ fn leave_undoes_an_unfinished_adoption() {
 
 #[test]
 fn changes_after_the_copy_are_not_lost() {
-    let Some(world) = World::mountable("adopt::changes") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     site.sh(
         "for name in edited replaced mode kind linked; do echo old >$name; done; ln linked twin",
@@ -290,7 +287,7 @@ fn changes_after_the_copy_are_not_lost() {
 
 #[test]
 fn deletions_during_an_interruption_stay_deleted() {
-    let Some(world) = World::mountable("adopt::deletions") else { return };
+    let world = World::mountable();
     for verb in ["adopt", "leave"] {
         let site = Site::new(&world, verb);
         site.sh("mkdir old; echo a >old/file; echo rows >db; echo stale >db-wal");
@@ -308,7 +305,7 @@ fn deletions_during_an_interruption_stay_deleted() {
 
 #[test]
 fn shell_inside_the_folder_cannot_write_beneath_the_mount() {
-    let Some(world) = World::mountable("adopt::shell") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     let cairn = env!("CARGO_BIN_EXE_cairn");
     let adopt = format!("'{cairn}' adopt . --backend '{}' --volume ../volume --yes", site.backend);
@@ -318,7 +315,7 @@ fn shell_inside_the_folder_cannot_write_beneath_the_mount() {
 
 #[test]
 fn name_that_returns_after_its_removal_keeps_both_files() {
-    let Some(world) = World::mountable("adopt::recreated") else { return };
+    let world = World::mountable();
     for (number, point) in ["adopt.unlinked", "adopt.emptied"].into_iter().enumerate() {
         let site = Site::new(&world, &number.to_string());
         site.sh("echo years of work >catalog");
@@ -331,7 +328,7 @@ fn name_that_returns_after_its_removal_keeps_both_files() {
 
 #[test]
 fn originals_stay_until_a_backend_has_them() {
-    let Some(world) = World::mountable("adopt::outage") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     make_tree(&site.folder);
     let before = snapshot(&site.folder);
@@ -364,7 +361,7 @@ fn originals_stay_until_a_backend_has_them() {
 
 #[test]
 fn copies_that_the_backend_has_lost_are_made_again() {
-    let Some(world) = World::mountable("adopt::lost") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     site.write_photos(2, 2);
     let before = snapshot(&site.folder);
@@ -380,7 +377,7 @@ fn copies_that_the_backend_has_lost_are_made_again() {
 
 #[test]
 fn no_line_of_a_running_writer_is_lost() {
-    let Some(world) = World::mountable("adopt::busy") else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     site.sh("echo still >other");
     site.crash("adopt.begun");
@@ -402,8 +399,7 @@ fn no_line_of_a_running_writer_is_lost() {
 
 #[test]
 fn obstacles_are_named_before_anything_moves() {
-    let test = "adopt::obstacles";
-    let Some(world) = World::mountable(test) else { return };
+    let world = World::mountable();
     let site = Site::new(&world, "home");
     site.sh("echo data >file; ln file ../outside");
     let adopt = |words: &[&str]| {
@@ -427,17 +423,16 @@ fn obstacles_are_named_before_anything_moves() {
     site.adopt().fails(5, &["open for writing", "My Pictures/file"]);
     python.wait().unwrap();
 
-    let Some(_nested) = Disk::new(test, &world, "home/My Pictures/card", 8) else { return };
+    let _nested = Disk::new(&world, "home/My Pictures/card", 8);
     site.adopt().fails(1, &["card: another filesystem is mounted here"]);
     assert!(!site.volume.dir.exists() && !site.folder.join(WORK).exists());
 }
 
 #[test]
 fn ordinary_user_adopts_with_one_command() {
-    let test = "adopt::user";
-    let Some(world) = World::mountable(test) else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip(test, "needs root to change the user");
+        cannot_run("needs root to change the user");
     }
     let site = Site::new(&world, "home");
     fs::copy(env!("CARGO_BIN_EXE_cairn"), world.path("cairn")).unwrap();

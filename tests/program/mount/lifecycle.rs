@@ -14,7 +14,7 @@ fn is_mounted(at: &Path) -> bool {
 
 #[test]
 fn mount_creates_volume_and_is_ready_on_return() {
-    let Some(world) = World::mountable("lifecycle::a_mount_makes_its_volume") else { return };
+    let world = World::mountable();
     let at = world.make_dir("mnt");
     let (volume, backend) = (world.path("v"), world.backend_url("b"));
     let (at_text, volume) = (at.to_str().unwrap(), volume.to_str().unwrap());
@@ -30,7 +30,7 @@ fn mount_creates_volume_and_is_ready_on_return() {
 
 #[test]
 fn status_has_every_field_that_programs_read() {
-    let Some(world) = World::mountable("lifecycle::status") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "");
     let mount = volume.mount();
     fs::write(mount.path("one"), b"one").unwrap();
@@ -65,7 +65,7 @@ fn status_has_every_field_that_programs_read() {
 
 #[test]
 fn second_mount_reports_holder_pid() {
-    let Some(world) = World::mountable("lifecycle::a_second_mount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let other = world.make_dir("other");
@@ -76,7 +76,7 @@ fn second_mount_reports_holder_pid() {
 
 #[test]
 fn nested_volume_and_mountpoint_are_refused() {
-    let Some(world) = World::mountable("lifecycle::inside_each_other") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let inside = volume.dir.join("mnt");
     fs::create_dir(&inside).unwrap();
@@ -93,7 +93,7 @@ fn nested_volume_and_mountpoint_are_refused() {
 
 #[test]
 fn invalid_mountpoint_is_refused_with_hint() {
-    let Some(world) = World::mountable("lifecycle::a_missing_mountpoint") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let run = volume.cairn(&["mount", world.path("nowhere").to_str().unwrap()]);
     assert_ne!(run.code, 0);
@@ -121,7 +121,7 @@ fn an_unknown_mount_option_names_the_known_ones() {
 
 #[test]
 fn options_of_a_mount_override_the_policy_for_this_mount() {
-    let Some(world) = World::mountable("lifecycle::options_override") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount_with(&[
         "-o",
@@ -136,7 +136,7 @@ fn options_of_a_mount_override_the_policy_for_this_mount() {
 
 #[test]
 fn mount_8_invokes_mount_cairn() {
-    let Some(world) = World::mountable("lifecycle::mount_cairn") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let (at, helper) = (world.make_dir("mnt"), world.path("mount.cairn"));
     let options = "rw,noatime,nodiratime,norelatime,nostrictatime,nosymfollow,silent,user";
@@ -164,9 +164,9 @@ fn mount_8_invokes_mount_cairn() {
 
 #[test]
 fn root_mount_has_own_fstype_and_can_remount() {
-    let Some(world) = World::mountable("lifecycle::remount") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return crate::support::skip("lifecycle::remount", "only root remounts");
+        crate::support::cannot_run("only root remounts");
     }
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -192,7 +192,7 @@ fn root_mount_has_own_fstype_and_can_remount() {
 
 #[test]
 fn running_executable_cannot_be_truncated() {
-    let Some(world) = World::mountable("lifecycle::running") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let program = mount.path("sleep");
@@ -209,7 +209,7 @@ fn running_executable_cannot_be_truncated() {
 
 #[test]
 fn kernel_unmount_and_signals_stop_daemon_cleanly() {
-    let Some(world) = World::mountable("lifecycle::other_ends") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     let pid = mount.pid();
@@ -235,7 +235,7 @@ fn kernel_unmount_and_signals_stop_daemon_cleanly() {
 
 #[test]
 fn busy_mount_refuses_unmount() {
-    let Some(world) = World::mountable("lifecycle::busy") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let file = fs::File::create(mount.path("file")).unwrap();
@@ -247,7 +247,7 @@ fn busy_mount_refuses_unmount() {
 
 #[test]
 fn pending_copies_block_unmount_unless_forced() {
-    let Some(world) = World::mountable("lifecycle::pending") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
     // Simulate unplugging the backend's disk.
@@ -269,7 +269,7 @@ fn pending_copies_block_unmount_unless_forced() {
 
 #[test]
 fn mount_succeeds_with_offline_backend() {
-    let Some(world) = World::mountable("lifecycle::away") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     let mount = volume.mount();
@@ -289,7 +289,7 @@ fn copies(world: &World, path: &str) -> usize {
 
 #[test]
 fn policy_change_applies_to_existing_files() {
-    let Some(world) = World::mountable("lifecycle::change_of_policy") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=1,max=3");
     let mount = volume.mount();
     fs::create_dir(mount.path("precious")).unwrap();
@@ -323,7 +323,7 @@ fn policy_change_applies_to_existing_files() {
 
 #[test]
 fn cid_is_available_under_another_profile() {
-    let Some(world) = World::mountable("lifecycle::another_profile") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("hello"), b"hello world\n").unwrap();
@@ -343,7 +343,7 @@ fn cid_is_available_under_another_profile() {
 
 #[test]
 fn log_is_rotated_while_mounted() {
-    let Some(world) = World::mountable("lifecycle::log") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     let log = volume.dir.join("daemon.log");

@@ -6,19 +6,11 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, SystemTime};
 
-use crate::support::{Run, World, detach, run, skip, wait_until};
+use crate::support::{Run, World, cannot_run, detach, require_programs, run, wait_until};
 
 fn is_mounted(at: &std::path::Path) -> bool {
     let table = fs::read_to_string("/proc/self/mounts").unwrap();
     table.lines().any(|line| line.split(' ').nth(1) == at.to_str())
-}
-
-fn installed(world: &World, program: &str) -> Option<()> {
-    let found = world.command(program).arg("--help").output();
-    found
-        .map_err(|error| skip("limited_filesystems", &format!("{program}: {error}")))
-        .ok()
-        .map(drop)
 }
 
 fn execute(world: &World, program: &str, words: &[&str]) -> Run {
@@ -35,16 +27,16 @@ struct Share {
 
 impl Share {
     /// Runs a FUSE server in the foreground, on the folder `stored`.
-    fn serve(world: &World, program: &str, words: &[&str]) -> Option<Self> {
-        installed(world, program)?;
+    fn serve(world: &World, program: &str, words: &[&str]) -> Self {
+        require_programs(&[program]);
         let (stored, at) = (world.make_dir("stored"), world.make_dir("share"));
         let server = world.command(program).args(words).args([&stored, &at]).spawn().unwrap();
         let share = Self { at, server: Some(server) };
         wait_until("the share is mounted", || is_mounted(&share.at));
-        Some(share)
+        share
     }
 
-    fn rclone(world: &World, cache: &str) -> Option<Self> {
+    fn rclone(world: &World, cache: &str) -> Self {
         Self::serve(
             world,
             "rclone",
@@ -52,13 +44,11 @@ impl Share {
         )
     }
 
-    fn exfat(world: &World) -> Option<Self> {
+    fn exfat(world: &World) -> Self {
         if !rustix::process::geteuid().is_root() {
-            skip("limited_filesystems", "only root attaches loop devices");
-            return None;
+            cannot_run("only root attaches loop devices");
         }
-        installed(world, "mkfs.exfat")?;
-        installed(world, "mount.exfat-fuse")?;
+        require_programs(&["mkfs.exfat", "mount.exfat-fuse"]);
         fs::File::create(world.path("image")).unwrap().set_len(256 << 20).unwrap();
         execute(world, "mkfs.exfat", &["image"]).ok();
         let device = execute(world, "losetup", &["--find", "--show", "image"]).ok().stdout;
@@ -67,7 +57,7 @@ impl Share {
         // A busy device is detached when its last user closes it.
         execute(world, "losetup", &["--detach", device.trim()]).ok();
         mounted.ok();
-        Some(share)
+        share
     }
 }
 
@@ -99,8 +89,8 @@ fn assert_backends_work(world: &World, read_from: &str) {
 
 #[test]
 fn volume_on_exfat_is_refused_up_front() {
-    let Some(world) = World::mountable("limited_filesystems::volume") else { return };
-    let Some(share) = Share::exfat(&world) else { return };
+    let world = World::mountable();
+    let share = Share::exfat(&world);
     let (volume, at) = (world.folder("share/volume"), world.make_dir("mnt"));
     let reason = ["does not support Unix sockets", "use this disk as a backend"];
     volume.cairn(&["mount", "mnt", "--backend", &world.backend_url("b")]).fails(1, &reason);
@@ -113,31 +103,31 @@ fn volume_on_exfat_is_refused_up_front() {
 
 #[test]
 fn backends_work_on_exfat() {
-    let Some(world) = World::mountable("limited_filesystems::exfat") else { return };
-    let Some(_share) = Share::exfat(&world) else { return };
+    let world = World::mountable();
+    let _share = Share::exfat(&world);
     assert_backends_work(&world, "share");
 }
 
 #[test]
 fn share_without_chmod_holds_backends_but_no_volume() {
-    let Some(world) = World::mountable("limited_filesystems::bindfs") else { return };
+    let world = World::mountable();
     let options = ["-f", "--no-allow-other", "--chmod-deny", "--chown-deny", "--perms=a+rX"];
-    let Some(_share) = Share::serve(&world, "bindfs", &options) else { return };
+    let _share = Share::serve(&world, "bindfs", &options);
     assert_backends_work(&world, "stored");
     world.folder("share/volume").cairn(&["init"]).fails(1, &["does not support", "chmod"]);
 }
 
 #[test]
 fn backends_work_on_rclone_without_its_cache() {
-    let Some(world) = World::mountable("limited_filesystems::rclone") else { return };
-    let Some(_share) = Share::rclone(&world, "off") else { return };
+    let world = World::mountable();
+    let _share = Share::rclone(&world, "off");
     assert_backends_work(&world, "stored");
 }
 
 #[test]
 fn backend_behind_rclones_write_cache_is_refused() {
-    let Some(world) = World::mountable("limited_filesystems::rclone_cache") else { return };
-    let Some(_share) = Share::rclone(&world, "writes") else { return };
+    let world = World::mountable();
+    let _share = Share::rclone(&world, "writes");
     let words = ["init", "--backend", &world.backend_url("share/b")];
     world.folder("volume").cairn(&words).fails(1, &["--vfs-cache-mode off"]);
 }
@@ -162,7 +152,7 @@ fn with_faults(world: &World, faults: &[&str], paths: &[&str], words: &[&str]) -
 #[test]
 fn backend_needs_no_links_locks_or_directory_sync() {
     let world = World::new();
-    let Some(()) = installed(&world, "strace") else { return };
+    require_programs(&["strace"]);
     let url = world.backend_url("share/b");
     world.make_dir("share");
     let faults = ["fsync,syncfs,renameat2:error=EINVAL", "linkat:error=EACCES"];
@@ -179,7 +169,7 @@ fn backend_needs_no_links_locks_or_directory_sync() {
 #[test]
 fn backend_without_fsync_or_rename_is_refused() {
     let world = World::new();
-    let Some(()) = installed(&world, "strace") else { return };
+    require_programs(&["strace"]);
     world.make_dir("b");
     let init = ["init", "--volume", "volume", "--backend", &world.backend_url("b")];
     with_faults(&world, &["fsync:error=EINVAL"], &[], &init)
@@ -191,7 +181,7 @@ fn backend_without_fsync_or_rename_is_refused() {
 #[test]
 fn volume_without_locks_is_not_called_busy() {
     let world = World::new();
-    let Some(()) = installed(&world, "strace") else { return };
+    require_programs(&["strace"]);
     world.volume(&[], "min=1,target=1,max=1");
     with_faults(&world, &["flock:error=ENOLCK"], &[], &["status", "--volume", "volume"])
         .fails(1, &["does not support file locks"]);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::support::{Run, Volume, World, run, skip, wait_until};
+use crate::support::{Run, Volume, World, cannot_run, run, wait_until};
 
 const POLICY: &str = "min=1,target=1,max=1";
 
@@ -34,7 +34,7 @@ fn is_mounted(world: &World) -> bool {
 
 #[test]
 fn fake_mount_checks_and_changes_nothing() {
-    let Some(world) = World::mountable("mount_helper::fake") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     assert!(helper(&volume, &["-fv"]).ok().stderr.contains("would mount"));
     helper(&volume, &["-f", "-o", "colour=red"]).fails(2, &["colour=red"]);
@@ -50,7 +50,7 @@ fn fake_mount_checks_and_changes_nothing() {
 
 #[test]
 fn fstab_options_reach_the_kernel_or_are_ignored() {
-    let Some(world) = World::mountable("mount_helper::options") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     let options = "rw,noexec,nosuid,nodev,user,exec,noauto,nofail,_netdev,noatime,sync,dirsync,\
                    lazytime,iversion,x-systemd.automount,comment=\"a,b\",colour=red";
@@ -67,7 +67,7 @@ fn fstab_options_reach_the_kernel_or_are_ignored() {
 
 #[test]
 fn nofail_excuses_only_a_missing_volume() {
-    let Some(world) = World::mountable("mount_helper::nofail") else { return };
+    let world = World::mountable();
     let missing = world.folder("missing");
     assert!(helper(&missing, &["-o", "nofail"]).ok().stderr.contains("is not mounted"));
     assert!(!is_mounted(&world) && !missing.dir.exists());
@@ -78,9 +78,9 @@ fn nofail_excuses_only_a_missing_volume() {
 
 #[test]
 fn mount_goes_into_the_given_namespace() {
-    let Some(world) = World::mountable("mount_helper::namespace") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip("mount_helper::namespace", "only root enters a mount namespace");
+        cannot_run("only root enters a mount namespace");
     }
     let (volume, at) = (world.volume(&[], POLICY), world.make_dir("mnt"));
     helper(&volume, &["-N", "/dev/null"]).fails(1, &["cannot enter the mount namespace"]);
@@ -106,7 +106,7 @@ fn mount_goes_into_the_given_namespace() {
 
 #[test]
 fn mounting_over_files_warns() {
-    let Some(world) = World::mountable("mount_helper::nonempty") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     fs::write(world.make_dir("mnt").join("hidden"), b"x").unwrap();
     assert!(helper(&volume, &[]).ok().stderr.contains("is not empty"));
@@ -125,7 +125,7 @@ fn bad_mountpoint_creates_no_volume() {
 
 #[test]
 fn failed_mount_says_why_and_leaves_nothing() {
-    let Some(world) = World::mountable("mount_helper::failed") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], POLICY);
     // The log is opened before the daemon starts, the socket after the kernel has mounted.
     for (obstacle, reason) in [("daemon.log", "open the log"), ("control.sock", "control socket")] {
@@ -139,7 +139,7 @@ fn failed_mount_says_why_and_leaves_nothing() {
 
 #[test]
 fn daemon_outlives_the_command_that_started_it() {
-    let Some(world) = World::mountable("mount_helper::orphan") else { return };
+    let world = World::mountable();
     let (volume, at, pipe) =
         (world.volume(&[], POLICY), world.make_dir("mnt"), world.path("ready"));
     // A killed `cairn mount` leaves its pipe without a reader.

@@ -6,7 +6,7 @@ use crate::support::{Volume, World, wait_until};
 
 #[test]
 fn mountpoint_remembers_its_volume() {
-    let Some(world) = World::mountable("mountpoints::memory") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     world.cairn(&["mount", "mnt", "--remembered"]).fails(2, &["remembers no volume"]);
     volume.cairn(&["mount", "mnt", "--mkdir"]).ok();
@@ -36,7 +36,7 @@ fn mountpoint_remembers_its_volume() {
 
 #[test]
 fn hidden_files_are_reported_and_the_advice_takes_them_in() {
-    let Some(world) = World::mountable("mountpoints::hidden") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     fs::write(mount.path("report"), b"in the volume").unwrap();
@@ -71,7 +71,7 @@ fn hidden_files_are_reported_and_the_advice_takes_them_in() {
 
 #[test]
 fn mount_says_when_its_backends_cannot_meet_the_policy() {
-    let Some(world) = World::mountable("mountpoints::policy") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "");
     let note = volume.cairn(&["mount", "mnt", "--mkdir"]).ok().stderr;
     let _mount = volume.mounted();

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use crate::posix::kernel::counted;
-use crate::support::{Mount, Random, Volume, World, detach, run, skip, wait_until};
+use crate::support::{Mount, Random, Volume, World, cannot_run, detach, run, wait_until};
 
 const OPTION: &str = "passthrough=unverified";
 const LEAF: usize = 1 << 20;
@@ -50,10 +50,10 @@ impl SnapshotFixture<'_> {
     }
 }
 
-fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
-    let Some(world) = World::mountable(test) else { return };
+fn with_passthrough(body: impl FnOnce(SnapshotFixture<'_>)) {
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip(test, "passthrough needs root");
+        cannot_run("passthrough needs root");
     }
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount_with(&["-o", OPTION]);
@@ -61,7 +61,7 @@ fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
         .unwrap()
         .contains("passthrough is unavailable")
     {
-        return skip(test, "this kernel has no passthrough");
+        cannot_run("this kernel has no passthrough");
     }
     let bytes = Random::new(30).bytes(4 * LEAF + 77);
     // Use cp to get a single commit: another test's child would inherit our descriptor and commit
@@ -75,7 +75,7 @@ fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
 
 #[test]
 fn large_read_only_files_use_passthrough() {
-    with_passthrough("passthrough::requests", |mut kept| {
+    with_passthrough(|mut kept| {
         // Race opens and releases of the same inode.
         std::thread::scope(|scope| {
             for _ in 0..8 {
@@ -93,7 +93,7 @@ fn large_read_only_files_use_passthrough() {
 
 #[test]
 fn passthrough_allows_writers_and_shows_changes() {
-    with_passthrough("passthrough::living", |kept| {
+    with_passthrough(|kept| {
         let mut reader = File::open(kept.mount.path("large")).unwrap();
         let mut bytes = kept.bytes.clone();
         bytes[LEAF..][..3].copy_from_slice(b"new");
@@ -111,7 +111,7 @@ fn mapping_survives_daemon_snapshot_and_leaf_removal() {
     const MAP: &str = "import mmap, sys
 mapped = mmap.mmap((file := open(sys.argv[1])).fileno(), 0, prot=mmap.PROT_READ)
 print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
-    with_passthrough("passthrough::mapping", |mut kept| {
+    with_passthrough(|mut kept| {
         let world = kept.mount.world;
         let mut command = world.command("python3");
         command.args(["-c", MAP]).arg(&kept.frozen).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -136,7 +136,7 @@ print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
 
 #[test]
 fn passthrough_serves_corruption_until_verified() {
-    with_passthrough("passthrough::rot", |kept| {
+    with_passthrough(|kept| {
         File::options().write(true).open(kept.segment()).unwrap().write_all_at(b"rot", 0).unwrap();
         assert_eq!(&fs::read(&kept.frozen).unwrap()[..3], b"rot");
 
@@ -164,7 +164,7 @@ fn unsupported_disk_falls_back_and_warns_once() {
         "mkdir up work && mount -t overlay -o lowerdir=old,upperdir=up,workdir=work none $0",
         "mount -t ramfs none $0 && cp -r old/. $0",
     ] {
-        with_passthrough("passthrough::disks", |mut kept| {
+        with_passthrough(|mut kept| {
             kept.mount.umount().ok();
             let segments = DetachOnDrop(kept.volume.dir.join("store/segments"));
             let mut command = kept.volume.world.command("sh");
@@ -185,7 +185,7 @@ fn unsupported_disk_falls_back_and_warns_once() {
 
 #[test]
 fn cache_role_disables_passthrough() {
-    with_passthrough("passthrough::cache", |mut kept| {
+    with_passthrough(|mut kept| {
         kept.mount.umount().ok();
         let path = kept.volume.dir.join("cairn.toml");
         let settings = fs::read_to_string(&path).unwrap();

@@ -7,7 +7,7 @@ use crate::support::{World, run, wait_until};
 
 #[test]
 fn unmount_reports_pending_and_force_keeps_queue() {
-    let Some(world) = World::mountable("unmount::an_unmount_says") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.path("whole"), b"copied").unwrap();
@@ -35,7 +35,7 @@ fn unmount_reports_pending_and_force_keeps_queue() {
 
 #[test]
 fn daemon_stops_despite_open_file() {
-    let Some(world) = World::mountable("unmount::a_daemon_that_is_told") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let mut file = File::create(mount.path("open")).unwrap();
@@ -56,7 +56,7 @@ fn daemon_stops_despite_open_file() {
 
 #[test]
 fn checkpoint_without_now_waits_for_interval() {
-    let Some(world) = World::mountable("unmount::a_checkpoint_without_now") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=1,max=1");
     let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
     let set = |interval: u32| {
@@ -87,7 +87,7 @@ fn checkpoint_without_now_waits_for_interval() {
 
 #[test]
 fn commands_after_umount_wait_for_daemon_exit() {
-    let Some(world) = World::mountable("unmount::right_after_umount") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     for round in 0..5u32 {
         let mount = volume.mount();
@@ -113,7 +113,7 @@ fn commands_after_umount_wait_for_daemon_exit() {
 
 #[test]
 fn stats_report_operator_metrics() {
-    let Some(world) = World::mountable("unmount::stats_say") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.path("file"), vec![1; 3 << 20]).unwrap();
@@ -210,7 +210,7 @@ enum UnmountMethod {
 #[test]
 fn volume_remounts_after_any_shutdown_during_writes() {
     use UnmountMethod::{Abort, Force, Helper, Kill, Lazy, Suspend, Term, Umount};
-    let Some(world) = World::mountable("unmount::however_a_mount_ends") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let is_root = rustix::process::geteuid().is_root();
     for way in [Umount, Helper, Lazy, Force, Term, Kill, Abort, Suspend] {
@@ -295,16 +295,4 @@ fn volume_remounts_after_any_shutdown_during_writes() {
         assert!(!mounts.contains(at.to_str().unwrap()), "{way:?} left a mountpoint");
         volume.cairn(&["fsck"]).ok();
     }
-}
-
-#[test]
-fn sync_and_syncfs_return_immediately() {
-    let Some(world) = World::mountable("unmount::sync_and_syncfs") else { return };
-    let volume = world.volume(&[], "min=1,target=1,max=1");
-    let mount = volume.mount();
-    let mut file = File::create(mount.path("file")).unwrap();
-    file.write_all(b"staged").unwrap();
-    rustix::fs::syncfs(&file).unwrap();
-    drop(file);
-    mount.umount().ok();
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
-use crate::support::{World, detach, run, skip, wait_until};
+use crate::support::{World, cannot_run, detach, run, wait_until};
 
 const USER: u32 = 65534;
 
@@ -22,11 +22,10 @@ impl Drop for Detached<'_> {
 
 #[test]
 fn an_exiting_daemon_leaves_the_next_mount_alone() {
-    let test = "user_mounts::next_mount";
-    let Some(world) = World::mountable(test) else { return };
+    let world = World::mountable();
     let is_open = fs::metadata("/dev/fuse").unwrap().permissions().mode() & 0o006 == 0o006;
     if !rustix::process::geteuid().is_root() || !is_open {
-        return skip(test, "needs root, and /dev/fuse open to ordinary users");
+        cannot_run("needs root, and /dev/fuse open to ordinary users");
     }
     let (home, at) = (world.path(""), world.make_dir("mnt"));
     // The build directory may be closed to other users.

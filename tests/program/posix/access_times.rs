@@ -110,7 +110,7 @@ fn history(dir: &Path) -> Vec<String> {
 
 #[test]
 fn relatime_matches_local_disk() {
-    let Some(world) = World::mountable("access_times::history") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     fs::create_dir(mount.path("here")).unwrap();
@@ -124,7 +124,7 @@ fn relatime_matches_local_disk() {
 
 #[test]
 fn atime_survives_remount_and_causes_no_checkpoint() {
-    let Some(world) = World::mountable("access_times::kept") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let names = ["read", "set", "file-of-a-link"];
@@ -169,7 +169,7 @@ fn prepare(mount: &Mount<'_>) -> [PathBuf; 3] {
 
 #[test]
 fn noatime_and_read_only_mounts_keep_atime() {
-    let Some(world) = World::mountable("access_times::none") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let paths = prepare(&mount);
@@ -201,9 +201,9 @@ fn remount(world: &World, mount: &Mount<'_>, options: &str) -> crate::support::R
 
 #[test]
 fn remount_changes_atime_mode() {
-    let Some(world) = World::mountable("access_times::remount") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return crate::support::skip("access_times::remount", "only root remounts");
+        crate::support::cannot_run("only root remounts");
     }
     let volume = single(&world);
     let mount = volume.mount_with(&["-o", "noatime"]);
@@ -243,7 +243,7 @@ fn remount_changes_atime_mode() {
 
 #[test]
 fn opening_page_cached_file_counts_as_read() {
-    let Some(world) = World::mountable("access_times::cached") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let path = mount.path("file");

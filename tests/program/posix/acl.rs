@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Run, World, run, skip};
+use crate::support::{Run, World, cannot_run, run};
 
 /// A script that exercises ACL storage, masks, inheritance and chmod on any filesystem.
 const STORY: &str = r"
@@ -25,17 +25,15 @@ cp -p file copy; cp -a dir copies; mv file moved
 ln dir/file hard; chmod 600 hard
 ";
 
-fn setup(test: &str) -> Option<World> {
-    let world = World::mountable(test)?;
+fn setup() -> World {
+    let world = World::mountable();
     if Command::new("setfacl").arg("--version").output().is_err() {
-        skip(test, "setfacl is not installed (package acl)");
-        return None;
+        cannot_run("setfacl is not installed (package acl)");
     }
     if !rustix::process::geteuid().is_root() {
-        skip(test, "needs root, to be several users");
-        return None;
+        cannot_run("needs root, to be several users");
     }
-    Some(world)
+    world
 }
 
 fn story(world: &World, at: &Path) -> String {
@@ -50,7 +48,7 @@ fn story(world: &World, at: &Path) -> String {
 
 #[test]
 fn acls_match_local_disk() {
-    let Some(world) = setup("acl::as_on_the_disk") else { return };
+    let world = setup();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     let (ours, disk) = (mount.path("story"), world.make_dir("story"));
@@ -72,7 +70,7 @@ fn acls_match_local_disk() {
 
 #[test]
 fn kernel_enforces_acls() {
-    let Some(world) = setup("acl::enforced") else { return };
+    let world = setup();
     fs::set_permissions(world.path("."), fs::Permissions::from_mode(0o755)).unwrap();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

@@ -12,7 +12,7 @@ use crate::support::World;
 
 #[test]
 fn modes_owners_and_times_are_kept_over_a_remount() {
-    let Some(world) = World::mountable("attributes::kept") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();
@@ -41,7 +41,7 @@ fn modes_owners_and_times_are_kept_over_a_remount() {
 
 #[test]
 fn write_updates_posix_timestamps() {
-    let Some(world) = World::mountable("attributes::times") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();
@@ -61,7 +61,7 @@ fn write_updates_posix_timestamps() {
 
 #[test]
 fn extended_attributes_are_set_listed_changed_and_removed() {
-    let Some(world) = World::mountable("attributes::xattrs") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let path = mount.path("file");
@@ -89,7 +89,7 @@ fn extended_attributes_are_set_listed_changed_and_removed() {
 
 #[test]
 fn virtual_xattrs_report_cid_copies_policy_and_state() {
-    let Some(world) = World::mountable("attributes::virtual") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=2");
     let mount = volume.mount();
     let path = mount.path("file");
@@ -117,7 +117,7 @@ fn virtual_xattrs_report_cid_copies_policy_and_state() {
 
 #[test]
 fn pipes_sockets_and_devices_are_nodes() {
-    let Some(world) = World::mountable("attributes::nodes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     mknodat(CWD, mount.path("pipe"), FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
@@ -142,7 +142,7 @@ fn pipes_sockets_and_devices_are_nodes() {
 
 #[test]
 fn df_reports_underlying_disk() {
-    let Some(world) = World::mountable("attributes::df") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let (inside, outside) =
@@ -156,7 +156,7 @@ fn df_reports_underlying_disk() {
 
 #[test]
 fn a_read_only_mount_changes_nothing() {
-    let Some(world) = World::mountable("attributes::read_only") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::support::{Mount, Volume, World, run, skip};
+use crate::support::{Mount, Volume, World, cannot_run, run};
 
 /// Number of directories that are renamed into each other.
 const DIRECTORIES: u64 = 12;
@@ -27,7 +27,7 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> Errno {
 
 #[test]
 fn names_are_case_and_normalization_sensitive() {
-    let Some(world) = World::mountable("edge_cases::case") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     // An e with an acute accent, as one character and as two.
@@ -43,7 +43,7 @@ fn names_are_case_and_normalization_sensitive() {
 
 #[test]
 fn rename_into_self_or_across_filesystems_fails() {
-    let Some(world) = World::mountable("edge_cases::into_itself") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     fs::create_dir_all(mount.path("a/b/c")).unwrap();
@@ -63,7 +63,7 @@ fn rename_into_self_or_across_filesystems_fails() {
 
 #[test]
 fn path_length_and_symlink_depth_are_limited() {
-    let Some(world) = World::mountable("edge_cases::paths") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     // Build a path of 4095 bytes, excluding the NUL, from 200-byte names and a shorter last one.
@@ -96,7 +96,7 @@ fn path_length_and_symlink_depth_are_limited() {
 
 #[test]
 fn directory_lists_in_creation_order_and_counts_entries() {
-    let Some(world) = World::mountable("edge_cases::order") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let dir = mount.path("dir");
@@ -149,7 +149,7 @@ fn numbers(mount: &Mount<'_>) -> BTreeMap<String, u64> {
 
 #[test]
 fn inode_numbers_are_stable_and_never_reused() {
-    let Some(world) = World::mountable("edge_cases::numbers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("d/e")).unwrap();
@@ -182,9 +182,9 @@ fn inode_numbers_are_stable_and_never_reused() {
 
 #[test]
 fn write_clears_file_capabilities() {
-    let Some(world) = World::mountable("edge_cases::capability") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip("edge_cases::capability", "needs root to give capabilities");
+        cannot_run("needs root to give capabilities");
     }
     let volume = single(&world);
     let mount = volume.mount();
@@ -217,7 +217,7 @@ fn write_clears_file_capabilities() {
 
 #[test]
 fn other_chattr_flags_are_refused() {
-    let Some(world) = World::mountable("edge_cases::flags") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let file = File::create(mount.path("file")).unwrap();
@@ -230,7 +230,7 @@ fn other_chattr_flags_are_refused() {
 
 #[test]
 fn statx_reports_the_birth_time() {
-    let Some(world) = World::mountable("edge_cases::birth_time") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let times = |path: std::path::PathBuf| {
@@ -253,7 +253,7 @@ fn statx_reports_the_birth_time() {
 
 #[test]
 fn appending_processes_lose_no_line() {
-    let Some(world) = World::mountable("edge_cases::appenders") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let script = "i=0; while [ $i -lt 250 ]; do \
@@ -284,7 +284,7 @@ fn appending_processes_lose_no_line() {
 
 #[test]
 fn concurrent_directory_renames_form_no_loop() {
-    let Some(world) = World::mountable("edge_cases::loops") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     // Each directory holds a file with its number, which identifies it wherever it is moved.
@@ -343,7 +343,7 @@ fn concurrent_directory_renames_form_no_loop() {
 
 #[test]
 fn directory_fsync_persists_entries() {
-    let Some(world) = World::mountable("edge_cases::fsyncdir") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
     fs::create_dir(mount.path("dir")).unwrap();

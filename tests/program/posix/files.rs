@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
 use rustix::fs::{FallocateFlags, OFlags, SeekFrom as Whence};
 
-use crate::support::{Random, World, run, skip};
+use crate::support::{Random, World, cannot_run, run};
 
 /// Returns bytes in which no two pages are alike, so that misplaced data is noticed.
 fn pattern(len: usize, seed: u8) -> Vec<u8> {
@@ -15,7 +15,7 @@ fn pattern(len: usize, seed: u8) -> Vec<u8> {
 
 #[test]
 fn writes_are_readable_after_reopen_and_remount() {
-    let Some(world) = World::mountable("files::what_is_written") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let sizes = [0usize, 1, 4095, 4096, 131_072, 1 << 20, (1 << 20) + 1, 3_333_333];
@@ -43,7 +43,7 @@ fn writes_are_readable_after_reopen_and_remount() {
 
 #[test]
 fn partial_overwrite_keeps_rest_of_file() {
-    let Some(world) = World::mountable("files::a_change_in_the_middle") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let path = mount.path("file");
@@ -66,7 +66,7 @@ fn partial_overwrite_keeps_rest_of_file() {
 
 #[test]
 fn truncation_shrinks_grows_with_zeros_and_empties() {
-    let Some(world) = World::mountable("files::truncation") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let path = mount.path("file");
@@ -84,7 +84,7 @@ fn truncation_shrinks_grows_with_zeros_and_empties() {
 
 #[test]
 fn appends_of_two_handles_are_all_kept() {
-    let Some(world) = World::mountable("files::appends") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let open = || OpenOptions::new().append(true).create(true).open(mount.path("log")).unwrap();
@@ -101,7 +101,7 @@ fn appends_of_two_handles_are_all_kept() {
 
 #[test]
 fn fcntl_ends_append_mode_unless_the_file_is_append_only() {
-    let Some(world) = World::mountable("files::append_mode") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let overwrite = |data: &[u8]| {
@@ -126,7 +126,7 @@ fn fcntl_ends_append_mode_unless_the_file_is_append_only() {
 
 #[test]
 fn exclusive_create_fails_on_existing_name() {
-    let Some(world) = World::mountable("files::exclusive_creation") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();
@@ -136,7 +136,7 @@ fn exclusive_create_fails_on_existing_name() {
 
 #[test]
 fn open_file_survives_unlink() {
-    let Some(world) = World::mountable("files::an_open_file_lives_on") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let path = mount.path("file");
@@ -153,7 +153,7 @@ fn open_file_survives_unlink() {
 
 #[test]
 fn fstat_works_on_removed_open_inode() {
-    let Some(world) = World::mountable("files::what_is_removed") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("dir")).unwrap();
@@ -177,7 +177,7 @@ fn fstat_works_on_removed_open_inode() {
 
 #[test]
 fn holes_read_as_zeros_and_are_found() {
-    let Some(world) = World::mountable("files::holes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let file = OpenOptions::new()
@@ -213,7 +213,7 @@ fn holes_read_as_zeros_and_are_found() {
 
 #[test]
 fn fallocate_extends_keeps_the_size_and_punches() {
-    let Some(world) = World::mountable("files::fallocate") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let file = OpenOptions::new()
@@ -244,7 +244,7 @@ fn fallocate_extends_keeps_the_size_and_punches() {
 
 #[test]
 fn copy_file_range_copies_between_and_within_files() {
-    let Some(world) = World::mountable("files::copy_file_range") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("from"), pattern(3_000_000, 6)).unwrap();
@@ -260,12 +260,42 @@ fn copy_file_range_copies_between_and_within_files() {
     }
     drop(to);
     assert!(fs::read(mount.path("to")).unwrap() == pattern(3_000_000, 6)[1_000..2_001_000]);
+
+    // Within one file: backwards across a leaf boundary, and forwards past the end.
+    let file = OpenOptions::new().read(true).write(true).open(mount.path("from")).unwrap();
+    let mut expected = pattern(3_000_000, 6);
+    for (source, destination, length) in [(1_700_001, 17, 1_200_000), (5, 2_900_000, 1_100_000)] {
+        let mut read_at = source as u64;
+        let mut write_at = destination as u64;
+        let mut left = length;
+        while left > 0 {
+            let copied = rustix::fs::copy_file_range(
+                &file,
+                Some(&mut read_at),
+                &file,
+                Some(&mut write_at),
+                left,
+            )
+            .unwrap();
+            assert!(copied > 0, "the copy ended at {write_at}");
+            left -= copied;
+        }
+
+        expected.resize(expected.len().max(destination + length), 0);
+        expected.copy_within(source..source + length, destination);
+        assert!(fs::read(mount.path("from")).unwrap() == expected);
+    }
+
+    drop(file);
+    drop(from);
+    mount.umount().ok();
+    assert!(fs::read(volume.mount().path("from")).unwrap() == expected);
 }
 
 #[test]
 fn partial_copy_is_chunked_and_whole_copy_is_not() {
     const LEN: usize = 70_000_000;
-    let Some(world) = World::mountable("files::a_long_copy") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let bytes = pattern(LEN, 7);
@@ -294,7 +324,7 @@ fn partial_copy_is_chunked_and_whole_copy_is_not() {
 
 #[test]
 fn a_shared_mapping_reads_and_writes_the_file() {
-    let Some(world) = World::mountable("files::a_shared_mapping") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let script = r#"
@@ -313,7 +343,7 @@ with open(path, "rb") as f:
 "#;
     let mut python = world.command("python3");
     if python.arg("--version").output().is_err() {
-        return skip("files::a_shared_mapping", "there is no python3");
+        cannot_run("there is no python3");
     }
     let mut python = world.command("python3");
     python.args(["-c", script]).arg(mount.path("mapped"));
@@ -326,7 +356,7 @@ with open(path, "rb") as f:
 #[test]
 fn direct_and_synchronous_writes_persist() {
     for flags in [OFlags::SYNC, OFlags::DSYNC, OFlags::DIRECT | OFlags::SYNC, OFlags::DIRECT] {
-        let Some(world) = World::mountable("files::synchronous") else { return };
+        let world = World::mountable();
         let volume = world.volume(&["b"], "min=2,target=2,max=2,on_degraded=fail");
         let mount = volume.mount();
         let mut file = OpenOptions::new()
@@ -357,7 +387,7 @@ fn direct_and_synchronous_writes_persist() {
 
 #[test]
 fn concurrent_writers_read_back_their_data() {
-    let Some(world) = World::mountable("files::eight_writers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     std::thread::scope(|scope| {

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use serde_json::json;
 
 use crate::http::api::changed;
-use crate::support::{HttpMount, World, skip, token};
+use crate::support::{HttpMount, World, cannot_run, token};
 
 const FUNCTIONS: &str = r#"
 export LC_ALL=C
@@ -64,13 +64,12 @@ chattr -R -ia .
 rm -r ./*
 "#;
 
-fn world(test: &str) -> Option<World> {
+fn world() -> World {
     let sets = rustix::thread::capabilities(None).unwrap();
     if !sets.effective.contains(rustix::thread::CapabilitySet::LINUX_IMMUTABLE) {
-        skip(test, "needs root");
-        return None;
+        cannot_run("needs root");
     }
-    World::mountable(test)
+    World::mountable()
 }
 
 fn shell(world: &World, script: &str) {
@@ -79,7 +78,7 @@ fn shell(world: &World, script: &str) {
 
 #[test]
 fn flags_protect_as_on_ext4() {
-    let Some(world) = world("flags::rules") else { return };
+    let world = world();
     let mount = world.volume(&[], "min=1,target=1").mount();
     shell(&world, &format!("cd mnt{RULES}"));
 
@@ -99,7 +98,7 @@ fn flags_protect_as_on_ext4() {
 
 #[test]
 fn flags_survive_remount_and_recovery() {
-    let Some(world) = world("flags::recovery") else { return };
+    let world = world();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     shell(&world, "make_tree mnt");
@@ -117,7 +116,7 @@ fn flags_survive_remount_and_recovery() {
 
 #[test]
 fn restores_bring_flags_back() {
-    let Some(world) = world("flags::restores") else { return };
+    let world = world();
     let _mount = world.volume(&[], "min=1,target=1").mount();
     shell(
         &world,
@@ -143,7 +142,7 @@ fn restores_bring_flags_back() {
 
 #[test]
 fn restore_leaves_protected_paths_and_restores_the_rest() {
-    let Some(world) = world("flags::in_place") else { return };
+    let world = world();
     let _mount = world.volume(&[], "min=1,target=1").mount();
     shell(
         &world,
@@ -164,7 +163,7 @@ fn restore_leaves_protected_paths_and_restores_the_rest() {
 
 #[test]
 fn http_respects_flags() {
-    let Some(world) = world("flags::http") else { return };
+    let world = world();
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

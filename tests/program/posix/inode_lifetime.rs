@@ -146,7 +146,7 @@ fn race_every_change(root: &Path) {
 
 #[test]
 fn racing_lookups_match_local_disk() {
-    let Some(world) = World::mountable("inode_lifetime::races") else { return };
+    let world = World::mountable();
     race_every_change(&world.make_dir("disk"));
     let volume = single(&world);
     let mount = volume.mount();
@@ -159,7 +159,7 @@ fn racing_lookups_match_local_disk() {
 
 #[test]
 fn a_program_starts_while_it_is_replaced() {
-    let Some(world) = World::mountable("inode_lifetime::exec") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     // `cp` writes it: a fork of this process would inherit the descriptor and cause ETXTBSY.
@@ -181,7 +181,7 @@ fn a_program_starts_while_it_is_replaced() {
 
 #[test]
 fn an_unlinked_inode_lives_until_the_kernel_forgets_it() {
-    let Some(world) = World::mountable("inode_lifetime::held") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     make_file(&mount.path("file"));
@@ -203,7 +203,7 @@ fn an_unlinked_inode_lives_until_the_kernel_forgets_it() {
 
 #[test]
 fn unlink_frees_the_quota_before_it_returns() {
-    let Some(world) = World::mountable("inode_lifetime::quota") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     fs::create_dir(mount.path("d")).unwrap();
@@ -239,7 +239,7 @@ fn give_name(file: &impl AsRawFd, name: &Path) -> Result<(), Errno> {
 
 #[test]
 fn a_tmpfile_is_invisible_until_it_is_linked() {
-    let Some(world) = World::mountable("inode_lifetime::tmpfile") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let [kept, dropped, closed] = [(); 3].map(|()| tmpfile(&mount.at, OFlags::empty()));
@@ -270,7 +270,7 @@ fn a_tmpfile_is_invisible_until_it_is_linked() {
 
 #[test]
 fn a_tmpfile_synced_before_it_is_linked_can_be_recovered() {
-    let Some(world) = World::mountable("inode_lifetime::synced") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2,level=ALL");
     let mount = volume.mount();
     let [linked, unlinked] = [(); 2].map(|()| tmpfile(&mount.at, OFlags::empty()));

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 
-use crate::support::{HttpMount, Volume, World, run, skip, token};
+use crate::support::{HttpMount, Volume, World, cannot_run, run, token};
 
 #[test]
 fn inotify_reports_each_change() {
-    let Some(world) = World::mountable("kernel::inotify") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("watched")).unwrap();
@@ -52,9 +52,9 @@ fn inotify_reports_each_change() {
 /// its owner exits.
 #[test]
 fn record_locks_block_hand_over_and_detect_deadlock() {
-    let Some(world) = World::mountable("kernel::record_locks") else { return };
+    let world = World::mountable();
     if Command::new("python3").arg("--version").output().is_err() {
-        return skip("kernel::record_locks", "python3 is not installed");
+        cannot_run("python3 is not installed");
     }
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -120,7 +120,7 @@ print("ok")
 /// `FS_IOC_FIEMAP` reports physical extents, which a FUSE filesystem does not have.
 #[test]
 fn fiemap_is_refused() {
-    let Some(world) = World::mountable("kernel::fiemap") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let text = "import errno, fcntl\n\
@@ -152,7 +152,7 @@ fn long_walk_gets_attributes_only_when_used() {
     const DIRECTORIES: usize = 400;
     // Few enough that the entries and their attributes fit in one page.
     const FILES: usize = 20;
-    let Some(world) = World::mountable("kernel::walks") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
     for directory in 0..DIRECTORIES {
@@ -185,7 +185,7 @@ fn long_walk_gets_attributes_only_when_used() {
 /// Requests dominate the cost of small files, since each takes two context switches.
 #[test]
 fn nonblocking_close_and_second_write_skip_requests() {
-    let Some(world) = World::mountable("kernel::requests") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
     let before = counted(&volume);
@@ -205,7 +205,7 @@ fn nonblocking_close_and_second_write_skip_requests() {
 
 #[test]
 fn repeated_misses_are_cached() {
-    let Some(world) = World::mountable("kernel::missed") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     (0..1000).for_each(|_| assert!(!mount.path("missed").try_exists().unwrap()));
@@ -214,7 +214,7 @@ fn repeated_misses_are_cached() {
 
 #[test]
 fn creation_invalidates_negative_lookup() {
-    let Some(world) = World::mountable("kernel::made") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let (site, admin) = (HttpMount::new(&volume), token(&volume, "writer", "admin"));
     let appears = |name: &str, make: &dyn Fn(&str)| {

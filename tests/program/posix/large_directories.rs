@@ -22,7 +22,7 @@ fn resident_kib(mount: &Mount<'_>) -> u64 {
 
 #[test]
 fn a_large_directory_is_made_and_emptied_in_flat_memory() {
-    let Some(world) = World::mountable("large_directories::large") else { return };
+    let world = World::mountable();
     let entries: usize =
         std::env::var("CAIRN_ENTRIES").map_or(20_000, |text| text.parse().unwrap());
     let volume = world.volume(&[], "min=1,target=1,max=1");

@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use crate::support::{Mount, World, detach, skip};
+use crate::support::{Mount, World, cannot_run, detach};
 
 fn names(mount: &Mount<'_>, below: &str) -> BTreeSet<OsString> {
     fs::read_dir(mount.path(below)).unwrap().map(|entry| entry.unwrap().file_name()).collect()
@@ -17,7 +17,7 @@ fn names(mount: &Mount<'_>, below: &str) -> BTreeSet<OsString> {
 
 #[test]
 fn rename_replaces_a_file_and_an_empty_directory_only() {
-    let Some(world) = World::mountable("names::rename_replaces") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("a"), b"a").unwrap();
@@ -42,7 +42,7 @@ fn rename_replaces_a_file_and_an_empty_directory_only() {
 
 #[test]
 fn rename_noreplace_and_exchange() {
-    let Some(world) = World::mountable("names::rename_flags") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("a"), b"a").unwrap();
@@ -57,8 +57,7 @@ fn rename_noreplace_and_exchange() {
 
 #[test]
 fn rename_whiteout_supports_overlayfs() {
-    let test = "names::whiteout";
-    let Some(world) = World::mountable(test) else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("a"), b"a").unwrap();
@@ -68,7 +67,7 @@ fn rename_whiteout_supports_overlayfs() {
     let left = fs::symlink_metadata(mount.path("a")).unwrap();
     assert!(left.file_type().is_char_device() && left.rdev() == 0, "{left:?}");
     if !rustix::process::geteuid().is_root() {
-        return skip(test, "an overlay needs root");
+        cannot_run("an overlay needs root");
     }
     let (lower, merged) = (world.make_dir("lower"), world.make_dir("merged"));
     for name in ["gone", "moved", "changed", "same"] {
@@ -89,7 +88,7 @@ fn rename_whiteout_supports_overlayfs() {
     let made = overlay(&mount).unwrap();
     let said = String::from_utf8_lossy(&made.stderr);
     if said.contains("unknown filesystem type") {
-        return skip(test, "the kernel has no overlay");
+        cannot_run("the kernel has no overlay");
     }
     assert!(made.status.success(), "{said}");
     fs::remove_file(merged.join("gone")).unwrap();
@@ -118,7 +117,7 @@ fn rename_whiteout_supports_overlayfs() {
 
 #[test]
 fn directories_move_with_their_contents() {
-    let Some(world) = World::mountable("names::directories_move") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("x/y/z")).unwrap();
@@ -132,7 +131,7 @@ fn directories_move_with_their_contents() {
 
 #[test]
 fn hard_links_share_bytes_and_count() {
-    let Some(world) = World::mountable("names::hard_links") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("one"), b"first").unwrap();
@@ -150,7 +149,7 @@ fn hard_links_share_bytes_and_count() {
 
 #[test]
 fn symlinks_keep_their_targets_byte_for_byte() {
-    let Some(world) = World::mountable("names::symlinks") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let long = "x/".repeat(2000);
@@ -165,7 +164,7 @@ fn symlinks_keep_their_targets_byte_for_byte() {
 
 #[test]
 fn names_are_any_bytes_up_to_255() {
-    let Some(world) = World::mountable("names::any_bytes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let long = "n".repeat(255);
@@ -203,7 +202,7 @@ fn names_are_any_bytes_up_to_255() {
 
 #[test]
 fn readdir_is_complete_during_removals() {
-    let Some(world) = World::mountable("names::a_directory_is_read_whole") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("many")).unwrap();
@@ -224,7 +223,7 @@ fn readdir_is_complete_during_removals() {
 
 #[test]
 fn rename_during_readdir_visits_each_file_once() {
-    let Some(world) = World::mountable("names::a_loop_that_renames") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("many")).unwrap();
@@ -243,7 +242,7 @@ fn rename_during_readdir_visits_each_file_once() {
 
 #[test]
 fn removing_nonempty_directory_fails() {
-    let Some(world) = World::mountable("names::not_empty") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("d/e")).unwrap();

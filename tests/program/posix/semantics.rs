@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::support::{Mount, Volume, World, run, skip};
+use crate::support::{Mount, Volume, World, cannot_run, run};
 
 fn single(world: &World) -> Volume<'_> {
     world.volume(&[], "min=1,target=1,max=1")
@@ -23,16 +23,15 @@ fn as_user(mount: &Mount<'_>, script: &str) -> String {
     format!("{}{}", run.stdout, run.stderr)
 }
 
-/// Returns a mount that other users can reach, or `None` if the test is not running as root.
-fn open_to_users<'w>(test: &str, world: &'w World) -> Option<Mount<'w>> {
+/// Returns a mount that other users can reach.
+fn open_to_users(world: &World) -> Mount<'_> {
     if !rustix::process::geteuid().is_root() {
-        skip(test, "needs root to become another user");
-        return None;
+        cannot_run("needs root to become another user");
     }
     fs::set_permissions(world.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     let mount = single(world).mount();
     fs::set_permissions(&mount.at, fs::Permissions::from_mode(0o755)).unwrap();
-    Some(mount)
+    mount
 }
 
 fn mode(path: &Path) -> u32 {
@@ -41,7 +40,7 @@ fn mode(path: &Path) -> u32 {
 
 #[test]
 fn unsupported_operations_return_expected_errno() {
-    let Some(world) = World::mountable("semantics::refused") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     fs::write(mount.path("file"), vec![1; 20_000]).unwrap();
@@ -77,7 +76,7 @@ fn unsupported_operations_return_expected_errno() {
 
 #[test]
 fn name_target_and_size_limits_match_linux() {
-    let Some(world) = World::mountable("semantics::limits") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let errno = |result: std::io::Result<()>| result.unwrap_err().raw_os_error().unwrap();
@@ -101,8 +100,8 @@ fn name_target_and_size_limits_match_linux() {
 
 #[test]
 fn modes_sticky_bits_and_owners_are_checked_for_every_user() {
-    let Some(world) = World::mountable("semantics::permissions") else { return };
-    let Some(mount) = open_to_users("semantics::permissions", &world) else { return };
+    let world = World::mountable();
+    let mount = open_to_users(&world);
     fs::write(mount.path("secret"), b"x").unwrap();
     fs::set_permissions(mount.path("secret"), fs::Permissions::from_mode(0o600)).unwrap();
     fs::create_dir(mount.path("shared")).unwrap();
@@ -125,8 +124,8 @@ fn modes_sticky_bits_and_owners_are_checked_for_every_user() {
 
 #[test]
 fn unprivileged_write_clears_setuid_and_setgid() {
-    let Some(world) = World::mountable("semantics::setuid") else { return };
-    let Some(mount) = open_to_users("semantics::setuid", &world) else { return };
+    let world = World::mountable();
+    let mount = open_to_users(&world);
     let path = mount.path("file");
     for script in [
         "echo more >> file",
@@ -190,7 +189,7 @@ fn moved(path: &Path, operation: impl FnOnce()) -> String {
 
 #[test]
 fn each_operation_updates_its_timestamps() {
-    let Some(world) = World::mountable("semantics::times") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let (file, dir) = (mount.path("dir/file"), mount.path("dir"));
@@ -233,7 +232,7 @@ fn each_operation_updates_its_timestamps() {
 
 #[test]
 fn locks_hold_between_processes_and_end_with_them() {
-    let Some(world) = World::mountable("semantics::locks") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();
@@ -263,7 +262,7 @@ assert b'BlockingIOError' in inside.stderr and beside.returncode == 0, (inside, 
 
 #[test]
 fn another_process_sees_and_changes_a_shared_mapping() {
-    let Some(world) = World::mountable("semantics::mapping") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let script = "import mmap, os, subprocess, sys
@@ -291,7 +290,7 @@ assert os.fstat(f).st_mtime_ns > before, 'msync moves mtime'
 
 #[test]
 fn mapping_of_append_handle_writes_in_place() {
-    let Some(world) = World::mountable("semantics::appending_mapping") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let script = "import mmap, os
@@ -319,7 +318,7 @@ assert os.fstat(f).st_size == 10003
 
 #[test]
 fn running_executable_is_write_protected() {
-    let Some(world) = World::mountable("semantics::programs") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     fs::copy("/bin/sleep", mount.path("program")).unwrap();
@@ -333,7 +332,7 @@ fn running_executable_is_write_protected() {
 
 #[test]
 fn an_unlinked_open_file_does_not_outlive_a_crash() {
-    let Some(world) = World::mountable("semantics::orphans") else { return };
+    let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
     let unlinked = File::create(mount.path("unlinked")).unwrap();

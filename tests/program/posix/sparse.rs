@@ -88,7 +88,7 @@ fn program(mount: &Mount<'_>, name: &str, words: &[&str]) -> String {
 
 #[test]
 fn holes_survive_commit_remount_and_recovery() {
-    let Some(world) = World::mountable("sparse::holes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
     // Use another process: children of this one would close an inherited descriptor, which commits
@@ -155,7 +155,7 @@ fn holes_survive_commit_remount_and_recovery() {
 
 #[test]
 fn sparse_aware_tools_copy_only_data() {
-    let Some(world) = World::mountable("sparse::programs") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     let file = File::create_new(mount.path("ten")).unwrap();
@@ -190,7 +190,7 @@ fn sparse_aware_tools_copy_only_data() {
 
 #[test]
 fn terabyte_sparse_file_uses_bounded_time_and_memory() {
-    let Some(world) = World::mountable("sparse::large") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3,level=ALL");
     let mount = volume.mount();
     let before = memory(&mount, "VmRSS");
@@ -251,7 +251,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
 
 #[test]
 fn file_size_is_limited_by_underlying_disk() {
-    let Some(world) = World::mountable("sparse::largest") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let below = File::create(world.path("below")).unwrap();
@@ -276,7 +276,7 @@ fn file_size_is_limited_by_underlying_disk() {
 
 #[test]
 fn commit_releases_reserved_space() {
-    let Some(world) = World::mountable("sparse::reserved") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     // Do not measure with an external program, because a fork would close and commit the file.

@@ -8,11 +8,7 @@ use crate::support::World;
 
 #[test]
 fn files_names_and_attributes_behave_like_posix() {
-    let Some(world) =
-        World::mountable("system_calls::files_names_and_attributes_behave_like_posix")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&["-o", "level=LOCAL_DURABILITY"]);
     let at = |name: &str| mount.path(name);
     fs::write(at("a"), b"hello").unwrap();
@@ -96,10 +92,7 @@ fn files_names_and_attributes_behave_like_posix() {
 
 #[test]
 fn tree_survives_remount_and_runs_programs() {
-    let Some(world) = World::mountable("system_calls::tree_survives_remount_and_runs_programs")
-    else {
-        return;
-    };
+    let world = World::mountable();
     world.make_sample_tree(&world.path("tree"));
     let mount = world.mount_new_volume(&[]);
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
@@ -135,11 +128,7 @@ fn tree_survives_remount_and_runs_programs() {
 
 #[test]
 fn listing_is_complete_while_directory_is_emptied() {
-    let Some(world) =
-        World::mountable("system_calls::listing_is_complete_while_directory_is_emptied")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.folder("volume").mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
     fs::create_dir(mount.path("d")).unwrap();
     for i in 0..2000 {

@@ -11,7 +11,7 @@ use crate::support::IDENTITY;
 
 /// Restores both backups of a target, and adds a third to it.
 fn check_target(scheme: &str, name: &str, keys: &[&str]) {
-    let Some(world) = world_of_root("release::backups") else { return };
+    let world = world_of_root();
     SECOND.extract(&world, "backups");
     let target = format!("{scheme}{}", world.text(name));
     let backup = |words: &[&str]| {
@@ -67,7 +67,7 @@ fn encrypted_target_on_a_backend_restores_and_grows() {
 
 #[test]
 fn unnamed_backups_go_only_when_no_schedule_keeps_them() {
-    let Some(world) = world_of_root("release::unnamed_backups") else { return };
+    let world = world_of_root();
     SECOND.extract(&world, "backups");
     let mount = SECOND.unpack(&world, "unmounted").mount();
     let target = world.text("backups-plain");

@@ -131,7 +131,7 @@ fn json_keys_exit_codes_routes_and_metrics_remain() {
 }
 
 fn check_mounted(release: &Release) {
-    let Some(world) = World::mountable("release::interface") else { return };
+    let world = World::mountable();
     let only = std::slice::from_ref(release);
     let site = HttpMount::new(&release.unpack(&world, "unmounted"));
     if release.commit == SECOND.commit {

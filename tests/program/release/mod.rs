@@ -93,12 +93,11 @@ impl Release {
     }
 }
 
-/// Returns a world only when running as root, because root owns the fixtures and some of their
+/// Returns a world for a test that needs root, because root owns the fixtures and some of their
 /// modes exclude other users.
-fn world_of_root(test: &str) -> Option<World> {
+fn world_of_root() -> World {
     if !rustix::process::geteuid().is_root() {
-        crate::support::skip(test, "needs root");
-        return None;
+        crate::support::cannot_run("needs root");
     }
-    World::mountable(test)
+    World::mountable()
 }

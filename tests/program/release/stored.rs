@@ -78,7 +78,7 @@ fn keys_of(name: &str) -> &'static [&'static str] {
 #[test]
 fn unmounted_volume_opens() {
     for release in RELEASES {
-        let Some(world) = world_of_root("release::unmounted") else { return };
+        let world = world_of_root();
         let volume = release.unpack(&world, "unmounted");
         let mount = volume.mount();
         assert_whole(&mount.at);
@@ -92,7 +92,7 @@ fn unmounted_volume_opens() {
 #[test]
 fn killed_volume_keeps_what_was_synced() {
     for release in RELEASES {
-        let Some(world) = world_of_root("release::killed") else { return };
+        let world = world_of_root();
         let volume = release.unpack(&world, "killed");
         // The second release records its owner's host, which a mount here would ping for minutes.
         let is_owned = release.commit == SECOND.commit;
@@ -108,7 +108,7 @@ fn killed_volume_keeps_what_was_synced() {
 fn each_backend_alone_recovers_the_volume() {
     for release in RELEASES {
         for (_, name) in release.backends {
-            let Some(world) = world_of_root("release::backends") else { return };
+            let world = world_of_root();
             let recovered = release.recover(&world, "unmounted", name, keys_of(name));
             let mount = recovered.mount_with(&["--read-only"]);
             assert_whole(&mount.at);
@@ -120,7 +120,7 @@ fn each_backend_alone_recovers_the_volume() {
 #[test]
 fn each_unsealed_journal_recovers_what_was_synced() {
     for (_, name) in SECOND.backends {
-        let Some(world) = world_of_root("release::journal") else { return };
+        let world = world_of_root();
         let recovered = SECOND.recover(&world, "killed", name, keys_of(name));
         let mount = recovered.mount_with(&["--read-only"]);
         assert_whole(&mount.at);
@@ -131,7 +131,7 @@ fn each_unsealed_journal_recovers_what_was_synced() {
 #[test]
 fn passphrase_and_recovery_key_open_the_encrypted_backend() {
     for keys in [["--passphrase-file", "passphrase.txt"], ["--identity", "recovery-key.txt"]] {
-        let Some(world) = world_of_root("release::keys") else { return };
+        let world = world_of_root();
         let recovered = SECOND.recover(&world, "unmounted", "encrypted", &keys);
         assert_whole(&recovered.mount_with(&["--read-only"]).at);
     }
@@ -142,7 +142,7 @@ fn backends_recover_each_restore_point() {
     for (name, point, draft) in
         [("compressed", "auto-1", "first\n"), ("encrypted", "auto-2", "second\n")]
     {
-        let Some(world) = world_of_root("release::points") else { return };
+        let world = world_of_root();
         let options = [keys_of(name), &["--at", point]].concat();
         let recovered = SECOND.recover(&world, "unmounted", name, &options);
         let mount = recovered.mount_with(&["--read-only"]);
@@ -154,7 +154,7 @@ fn backends_recover_each_restore_point() {
 
 #[test]
 fn volume_keeps_its_held_restore_point_schedule_and_token() {
-    let Some(world) = world_of_root("release::state") else { return };
+    let world = world_of_root();
     let volume = SECOND.unpack(&world, "unmounted");
     let site = HttpMount::new(&volume);
     world.cairn_ok(&["restore", "mnt/draft", "--at", "auto-1"]);
@@ -167,7 +167,7 @@ fn volume_keeps_its_held_restore_point_schedule_and_token() {
 #[test]
 fn export_imports_with_its_cid() {
     for release in RELEASES {
-        let Some(world) = World::mountable("release::export") else { return };
+        let world = World::mountable();
         release.unpack(&world, "unmounted");
         world.cairn(&["car", "verify", "export.car"]).ok();
         let mount = world.folder("fresh").mount();

@@ -63,7 +63,7 @@ fn tree(dir: &Path) -> BTreeSet<String> {
 
 #[test]
 fn read_only_backend_is_untouched_and_copies_count() {
-    let Some(world) = World::mountable("backend_admin::read_only") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     let mount = volume.mount();
     write(&mount, 0);
@@ -101,7 +101,7 @@ fn read_only_backend_is_untouched_and_copies_count() {
 
 #[test]
 fn manual_backend_recovery_verifies_copies() {
-    let Some(world) = World::mountable("backend_admin::recover") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     set(&volume, "grace_s = 900", "grace_s = 1");
     // Disable automatic retries, so that only the command probes the backend.
@@ -136,7 +136,7 @@ fn manual_backend_recovery_verifies_copies() {
 
 #[test]
 fn heal_creates_missing_copies_and_reports_failures() {
-    let Some(world) = World::mountable("backend_admin::heal") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=3,target=3,max=3,level=LOCAL_DURABILITY");
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
     let mount = volume.mount();
@@ -167,7 +167,7 @@ fn heal_creates_missing_copies_and_reports_failures() {
 
 #[test]
 fn simulated_loss_reports_impact_and_changes_nothing() {
-    let Some(world) = World::mountable("backend_admin::loss") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=2,prefer=b");
     let mount = volume.mount();
     write(&mount, 0);
@@ -214,7 +214,7 @@ fn write_large(mount: &Mount<'_>, folder: &str, count: usize) {
 
 #[test]
 fn copies_migrate_from_one_backend_to_another_and_stay_there() {
-    let Some(world) = World::mountable("backend_admin::migrate") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c", "d"], "min=1,target=2,max=3,prefer=b");
     let mount = volume.mount();
     write(&mount, 0);
@@ -250,7 +250,7 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
 
 #[test]
 fn replacement_resumes_after_kill() {
-    let Some(world) = World::mountable("backend_admin::replace") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
     write(&mount, 0);
@@ -299,7 +299,7 @@ fn replacement_resumes_after_kill() {
 
 #[test]
 fn dead_backend_is_replaced_and_replacement_cancellable() {
-    let Some(world) = World::mountable("backend_admin::dead") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     set(&volume, "grace_s = 900", "grace_s = 1");
     let mount = volume.mount();
@@ -323,7 +323,7 @@ fn dead_backend_is_replaced_and_replacement_cancellable() {
 
 #[test]
 fn rebalance_spreads_copies_evenly() {
-    let Some(world) = World::mountable("backend_admin::rebalance") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=2,max=3");
     let place = |name: &str| format!("{}&capacity=10MB", world.backend_url(name));
     volume.cairn(&["backend", "add", &place("b")]).ok();
@@ -357,7 +357,7 @@ fn inodes(dir: &Path) -> BTreeSet<(String, u64)> {
 
 #[test]
 fn existing_blocks_are_adopted_without_upload() {
-    let Some(world) = World::mountable("backend_admin::import") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let mount = volume.mount();
     // Otherwise a loaded machine could briefly find `b` slow and place some replicas elsewhere.
@@ -405,7 +405,7 @@ fn existing_blocks_are_adopted_without_upload() {
 
 #[test]
 fn adoption_accepts_only_valid_blocks() {
-    let Some(world) = World::mountable("backend_admin::folder") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=1,max=3");
     let mount = volume.mount();
     write(&mount, 0);
@@ -441,7 +441,7 @@ fn alarms(volume: &Volume<'_>) -> String {
 
 #[test]
 fn hard_limit_stops_uploads_but_soft_alarm_does_not() {
-    let Some(world) = World::mountable("backend_admin::stop") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["c"], "min=1,target=2,max=3,prefer=b");
     let b = format!("{}&stop=250kB&alarm=150kB", world.backend_url("b"));
     volume.cairn(&["backend", "add", &b]).ok();
@@ -483,7 +483,7 @@ fn hard_limit_stops_uploads_but_soft_alarm_does_not() {
 
 #[test]
 fn monthly_usage_costs_survive_remount() {
-    let Some(world) = World::mountable("backend_admin::spending") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=2,max=3");
     let url = format!("{}&price_gb_out=1000&price_request=0.001", world.backend_url("b"));
     volume.cairn(&["backend", "add", &url]).ok();
@@ -521,7 +521,7 @@ fn monthly_usage_costs_survive_remount() {
 
 #[test]
 fn cost_ceiling_prefers_cheaper_backends_and_alarms() {
-    let Some(world) = World::mountable("backend_admin::cost") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=2,max=3,prefer=b");
     for (name, price) in [("b", "1000"), ("c", "1")] {
         let url = format!("{}&price_gb_month={price}", world.backend_url(name));

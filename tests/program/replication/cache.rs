@@ -88,7 +88,7 @@ pub(super) fn until_settled(volume: &Volume<'_>) {
 
 #[test]
 fn small_cache_serves_all_files_within_budget() {
-    let Some(world) = World::mountable("cache::quarter") else { return };
+    let world = World::mountable();
     let volume = cache(&world, &["b", "c"], "min=2,target=2,max=2", "64MiB");
     let mount = volume.mount();
     let source = world.path("source");
@@ -171,7 +171,7 @@ fn small_cache_serves_all_files_within_budget() {
 
 #[test]
 fn outage_allows_writes_and_keeps_unverified_data() {
-    let Some(world) = World::mountable("cache::away") else { return };
+    let world = World::mountable();
     let policy = "min=1,target=1,max=1,level=SINGLE,wait_on=fsync,on_degraded=queue";
     let volume = cache(&world, &["b"], policy, "16MiB");
     let settings = volume.dir.join("cairn.toml");
@@ -186,7 +186,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     let (source, place) = (world.path("source"), world.path("b"));
     fs::rename(&place, world.path("away")).unwrap();
     write(&source, &mount, 12);
-    volume.cairn(&["heal"]);
+    volume.cairn(&["heal"]).may_fail();
     wait_until("the status reports why the cache is stuck", || {
         let shown = local(&volume);
         let cache = &shown["cache"];
@@ -215,7 +215,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     let loss = volume.cairn(&["--json", "simulate-loss", "local"]).ok().json();
     assert_eq!(loss["lost"]["contents"], 12, "{loss}");
     fs::rename(world.path("away"), &place).unwrap();
-    volume.cairn(&["backend", "recover", "b", "--wait"]);
+    volume.cairn(&["backend", "recover", "b", "--wait"]).may_fail();
     wait_until("the cache drains", || blocks_taken(&volume) <= 16 * MIB);
     wait_until("the alarm is cleared", || alarm().is_none());
     same(&world, &source, &mount);
@@ -226,7 +226,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
 
 #[test]
 fn the_role_is_changed_both_ways_and_the_engine_follows() {
-    let Some(world) = World::mountable("cache::both_ways") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=2,max=3");
     let mount = volume.mount();
     let source = world.path("source");
@@ -269,7 +269,7 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
 
 #[test]
 fn crash_during_eviction_loses_nothing() {
-    let Some(world) = World::mountable("cache::crash") else { return };
+    let world = World::mountable();
     let volume = cache(&world, &["b"], "min=1,target=1,max=1", "16MiB");
     let source = world.path("source");
     // Large files are evicted partially, small ones entirely.
@@ -339,7 +339,7 @@ fn crash_during_eviction_loses_nothing() {
 
 #[test]
 fn removing_last_readable_copies_requires_force() {
-    let Some(world) = World::mountable("cache::last") else { return };
+    let world = World::mountable();
     let volume = cache(&world, &["b", "c"], "min=1,target=2,max=2", "16MiB");
     volume.probe_often();
     let mount = volume.mount();
@@ -357,13 +357,13 @@ fn removing_last_readable_copies_requires_force() {
     paths.sort_unstable();
     assert_eq!(paths, ["/f0", "/f1"]);
     assert_eq!(gone["given_up_cids"].as_array().unwrap().len(), 2, "{gone}");
-    world.cairn(&["umount", "--force", mount.at.to_str().unwrap()]);
+    world.cairn(&["umount", "--force", mount.at.to_str().unwrap()]).may_fail();
     mount.forget();
 }
 
 #[test]
 fn bad_copy_found_by_read_is_verified_and_repaired() {
-    let Some(world) = World::mountable("cache::reader") else { return };
+    let world = World::mountable();
     let volume = Volume { world: &world, dir: world.path("volume") };
     // Give c an egress price, so that reads try b first.
     let (b, c) = (world.backend_url("b"), format!("{}&price_gb_out=1", world.backend_url("c")));
@@ -401,7 +401,7 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
     // repaired.
     let verify =
         ["--json", "pin", "verify", mount.at.to_str().unwrap(), "--backend", "b", "--wait"];
-    world.cairn(&verify);
+    world.cairn(&verify).may_fail();
     wait_until("all replicas are repaired", || {
         let found = world.cairn(&verify).ok().json();
         found["repaired"] == 0 && found["verified"] == 12

@@ -22,7 +22,7 @@ fn assert_reads(mount: &Mount<'_>, name: &str, seeds: std::ops::Range<u64>) {
 
 #[test]
 fn kept_folder_is_readable_offline_until_it_is_dropped() {
-    let Some(world) = World::mountable("cache_verbs::keep") else { return };
+    let world = World::mountable();
     let volume = cache(&world, &["b"], "min=1,target=1", "64MiB");
     let mount = volume.mount();
     write_folder(&mount, "thesis", 0..4);
@@ -63,7 +63,7 @@ fn kept_folder_is_readable_offline_until_it_is_dropped() {
 
 #[test]
 fn drop_leaves_data_that_no_backend_has() {
-    let Some(world) = World::mountable("cache_verbs::drop") else { return };
+    let world = World::mountable();
     let volume = cache(&world, &["b"], "min=1,target=1,wait_on=fsync", "64MiB");
     let mount = volume.mount();
     volume.cairn(&["queue", "pause"]).ok();
@@ -77,7 +77,7 @@ fn drop_leaves_data_that_no_backend_has() {
 
 #[test]
 fn replica_has_nothing_to_keep_or_drop() {
-    let Some(world) = World::mountable("cache_verbs::replica") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     for verb in ["keep", "drop"] {
         world.cairn(&["cache", verb, &mount.text("")]).fails(2, &["the local store is a replica"]);
@@ -87,7 +87,7 @@ fn replica_has_nothing_to_keep_or_drop() {
 
 #[test]
 fn interrupted_keep_stops_within_a_file_and_is_listed_as_incomplete() {
-    let Some(world) = World::mountable("cache_verbs::interrupted") else { return };
+    let world = World::mountable();
     let volume = cache(&world, &["b"], "min=1,target=1", "256MiB");
     let mount = volume.mount();
     let data = bytes(1, 128 << 20);

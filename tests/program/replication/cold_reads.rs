@@ -19,7 +19,7 @@ fn counter(volume: &Volume<'_>, name: &str) -> u64 {
 
 #[test]
 fn small_cold_read_fetches_one_leaf() {
-    let Some(world) = World::mountable("cold_reads::one_leaf") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     let mut random = fastrand::Rng::with_seed(5);

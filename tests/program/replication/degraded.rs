@@ -37,7 +37,7 @@ fn until_state(volume: &Volume<'_>, wanted: &str) {
 
 #[test]
 fn degraded_state_is_consistent_across_interfaces() {
-    let Some(world) = World::mountable("degraded::one_answer") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3,on_degraded=queue");
     volume.probe_often();
     let mount = volume.mount();

@@ -3,19 +3,18 @@
 use std::fs::{self, File};
 use std::io::Write;
 
-use crate::support::{Mounted, Random, S3Server, World, skip, wait_until};
+use crate::support::{Mounted, Random, S3Server, World, cannot_run, wait_until};
 
-pub(super) fn as_root(test: &str) -> Option<World> {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        skip(test, "it needs root");
+pub(super) fn as_root() -> World {
+    if !rustix::process::geteuid().is_root() {
+        cannot_run("it needs root");
     }
-    World::mountable(test).filter(|_| is_root)
+    World::mountable()
 }
 
 #[test]
 fn rename_needs_the_sites_that_data_needs() {
-    let Some(world) = World::mountable("evidence::sites") else { return };
+    let world = World::mountable();
     let urls = [world.backend_url("near"), world.backend_url("far") + "&site=other"];
     let volume = world.volume_on(&urls, "min=2,target=2,max=3,distinct=site,on_degraded=fail");
     let mount = volume.mount();
@@ -29,7 +28,7 @@ fn rename_needs_the_sites_that_data_needs() {
 
 #[test]
 fn copies_at_a_new_address_are_checked() {
-    let Some(world) = World::mountable("evidence::moved") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     let data = Random::new(1).bytes(2 << 20);
@@ -48,8 +47,8 @@ fn copies_at_a_new_address_are_checked() {
 
 #[test]
 fn upload_replaces_a_damaged_object_of_the_right_length() {
-    let Some(world) = World::mountable("evidence::object") else { return };
-    let Some(s3) = S3Server::start(&world, "evidence::object") else { return };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     let volume = world.volume_on(&[s3.url("p", "")], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     let data = Random::new(1).bytes(500_000);
@@ -72,8 +71,8 @@ fn skipped_leaf_is_not_taken_as_verified() {
 }
 
 fn damaged_leaf_is_repaired(settings: &str, index: usize) {
-    let Some(world) = World::mountable("evidence::leaf") else { return };
-    let Some(s3) = S3Server::start(&world, "evidence::leaf") else { return };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     let volume = world.volume_on(&[s3.url("p", settings)], "min=2,target=2");
     let data = Random::new(1).bytes(3 << 20);
     let leaf = &data[index << 20..(index + 1) << 20];
@@ -90,8 +89,8 @@ fn damaged_leaf_is_repaired(settings: &str, index: usize) {
 
 #[test]
 fn upload_does_not_rely_on_a_damaged_pack() {
-    let Some(world) = World::mountable("evidence::pack") else { return };
-    let Some(s3) = S3Server::start(&world, "evidence::pack") else { return };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     let volume = world.volume_on(&[s3.url("p", "&id=s3")], "min=1,target=2");
     let mount = volume.mount();
     let data = Random::new(1).bytes(5000);
@@ -116,7 +115,7 @@ fn upload_does_not_rely_on_a_damaged_pack() {
 
 #[test]
 fn heal_and_verify_rewrite_lost_key_files() {
-    let Some(world) = World::mountable("evidence::keys") else { return };
+    let world = World::mountable();
     let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();
@@ -129,7 +128,7 @@ fn heal_and_verify_rewrite_lost_key_files() {
 
 #[test]
 fn status_shows_the_policy_in_effect() {
-    let Some(world) = World::mountable("evidence::policy") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=2");
     let mount = volume.mount();
     let root = mount.at.to_str().unwrap();
@@ -143,7 +142,7 @@ fn status_shows_the_policy_in_effect() {
 
 #[test]
 fn backend_in_memory_is_degraded_and_accepts_writes() {
-    let Some(world) = as_root("evidence::memory") else { return };
+    let world = as_root();
     let _memory = Mounted::new(&world, "memory", &["-t", "tmpfs", "tmpfs"]);
     let volume = world.volume_on(&[world.text("memory/b")], "min=2,target=2,on_degraded=fail");
     let mount = volume.mount();
@@ -159,7 +158,7 @@ fn backend_in_memory_is_degraded_and_accepts_writes() {
 
 #[test]
 fn copies_avoid_memory_if_there_is_a_disk() {
-    let Some(world) = as_root("evidence::placement") else { return };
+    let world = as_root();
     let _memory = Mounted::new(&world, "memory", &["-t", "tmpfs", "tmpfs"]);
     let urls = [world.text("memory/m"), world.backend_url("b")];
     let volume = world.volume_on(&urls, "min=2,target=2");
@@ -173,7 +172,7 @@ fn copies_avoid_memory_if_there_is_a_disk() {
 
 #[test]
 fn files_can_be_deleted_after_another_program_filled_the_disk() {
-    let Some(world) = as_root("evidence::reserve") else { return };
+    let world = as_root();
     let _disk = Mounted::new(&world, "volume", &["-t", "tmpfs", "-o", "size=200m", "tmpfs"]);
     let volume = world.volume(&["b"], "min=2,target=2");
     let free = || {
@@ -210,7 +209,7 @@ fn files_can_be_deleted_after_another_program_filled_the_disk() {
 
 #[test]
 fn full_disk_mounts_read_only_after_a_crash() {
-    let Some(world) = as_root("evidence::full_disk") else { return };
+    let world = as_root();
     let _disk = Mounted::new(&world, "volume", &["-t", "tmpfs", "-o", "size=100m", "tmpfs"]);
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
@@ -232,7 +231,7 @@ fn gc_frees_a_full_backend() {
 }
 
 fn assert_gc_frees_a_full_backend(kind: &str, settings: &str) {
-    let Some(world) = as_root("evidence::full_backend") else { return };
+    let world = as_root();
     let _disk = Mounted::new(&world, "disk", &["-t", "tmpfs", "-o", "size=100m", "tmpfs"]);
     let url = format!("{kind}://{}?domain=c&id=c{settings}", world.text("disk/c"));
     let volume = world.volume_on(&[world.backend_url("b"), url], "min=2,target=3");
@@ -249,7 +248,7 @@ fn assert_gc_frees_a_full_backend(kind: &str, settings: &str) {
 
 #[test]
 fn root_does_not_write_to_another_users_volume() {
-    let Some(world) = as_root("evidence::sudo") else { return };
+    let world = as_root();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();
@@ -263,7 +262,7 @@ fn root_does_not_write_to_another_users_volume() {
 
 #[test]
 fn backend_recover_ends_when_copies_are_only_audited() {
-    let Some(world) = World::mountable("evidence::audited") else { return };
+    let world = World::mountable();
     let url = world.backend_url("b") + "&scrub_budget=1MiB";
     let volume = world.volume_on(&[url], "min=2,target=2");
     let mount = volume.mount();

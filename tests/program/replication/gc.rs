@@ -35,7 +35,7 @@ fn settled(volume: &Volume<'_>) {
 
 #[test]
 fn removed_files_are_restorable_until_grace_period_ends() {
-    let Some(world) = World::mountable("gc::removed_files") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
     let (kept, gone, back) = (bytes(1, 3 << 20), bytes(2, 6 << 20), bytes(3, 2 << 20));
@@ -113,7 +113,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
 
 #[test]
 fn stream_uploads_early_and_crash_leftovers_are_collected() {
-    let Some(world) = World::mountable("gc::stream") else { return };
+    let world = World::mountable();
     let shared = format!("{}&collect=0", world.backend_url("shared"));
     let volume = world.volume_on(&[world.backend_url("b"), shared], "min=3,target=3,level=ALL");
     let mount = volume.mount();
@@ -151,7 +151,7 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
 
 #[test]
 fn automatic_gc_skips_shared_folder() {
-    let Some(world) = World::mountable("gc::by_itself") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let settings = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&settings).unwrap();
@@ -184,7 +184,7 @@ fn automatic_gc_skips_shared_folder() {
 
 #[test]
 fn overdue_collections_do_not_need_a_long_mount() {
-    let Some(world) = World::mountable("gc::overdue") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let path = volume.dir.join("volume.json");
     let mut identity: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();

@@ -42,7 +42,7 @@ fn copies_at(volume: &Volume<'_>, id: &str) -> u64 {
 
 #[test]
 fn drain_replicates_first_and_keeps_last_copies() {
-    let Some(world) = World::mountable("healing::drained") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     let mount = volume.mount();
     write(&mount);
@@ -84,7 +84,7 @@ fn drain_replicates_first_and_keeps_last_copies() {
 
 #[test]
 fn missing_backend_is_healed_and_trimmed_on_return() {
-    let Some(world) = World::mountable("healing::missing") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     volume.probe_often();
     let settings = volume.dir.join("cairn.toml");

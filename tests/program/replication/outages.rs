@@ -28,8 +28,8 @@ fn downloaded_bytes(volume: &Volume<'_>) -> usize {
 
 /// Lets `damage` change the only backend's leaves while it is unreachable. Returns the bytes downloaded
 /// until the state is `ok` again, and checks that a recovery would then succeed.
-fn return_after(damage: fn(&[PathBuf])) -> Option<usize> {
-    let world = World::mountable("outages::return")?;
+fn return_after(damage: fn(&[PathBuf])) -> usize {
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     volume.probe_often();
     volume.set(&["replication.grace_s=2"]);
@@ -50,12 +50,12 @@ fn return_after(damage: fn(&[PathBuf])) -> Option<usize> {
     mount.kill();
     let (mount, _) = world.recover("b", "recovered").0.mount_apart(&[]);
     (0..FILES).for_each(|n| assert!(fs::read(mount.path(&n.to_string())).unwrap() == content(n)));
-    Some(downloaded)
+    downloaded
 }
 
 #[test]
 fn unchanged_backend_is_only_sampled() {
-    let Some(downloaded) = return_after(|_| {}) else { return };
+    let downloaded = return_after(|_| {});
     assert!(downloaded <= 3 << 20, "{downloaded}");
 }
 

@@ -92,7 +92,7 @@ fn spoil(top: &Path, text: &str) {
 
 #[test]
 fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
-    let Some(world) = World::mountable("pins::list") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
     let mount = volume.mount();
@@ -194,7 +194,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
 
 #[test]
 fn verify_repairs_copies_and_reports_failures() {
-    let Some(world) = World::mountable("pins::verify") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
     let mount = volume.mount();
@@ -269,7 +269,7 @@ fn verify_repairs_copies_and_reports_failures() {
 
 #[test]
 fn missing_copies_are_created_or_reason_is_reported() {
-    let Some(world) = World::mountable("pins::replicate") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
     let mount = volume.mount();
@@ -314,7 +314,7 @@ fn missing_copies_are_created_or_reason_is_reported() {
 
 #[test]
 fn unpin_keeps_one_copy_and_other_references() {
-    let Some(world) = World::mountable("pins::unpin") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
     let mount = volume.mount();
@@ -351,7 +351,7 @@ fn unpin_keeps_one_copy_and_other_references() {
 
 #[test]
 fn unpin_by_cid_covers_all_files_or_lists_them() {
-    let Some(world) = World::mountable("pins::unpin_cid") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
     let mount = volume.mount();
@@ -409,7 +409,7 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
 
 #[test]
 fn pause_and_cancel_survive_kill() {
-    let Some(world) = World::mountable("pins::queue") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
     let mount = volume.mount();

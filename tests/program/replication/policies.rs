@@ -50,7 +50,7 @@ fn two_places_more(world: &World) -> Volume<'_> {
 
 #[test]
 fn copies_follow_named_policy_changes() {
-    let Some(world) = World::mountable("policies::named") else { return };
+    let world = World::mountable();
     let volume = two_places_more(&world);
     let mount = volume.mount();
     fs::create_dir_all(mount.path("a/sub")).unwrap();
@@ -102,7 +102,7 @@ fn copies_follow_named_policy_changes() {
 
 #[test]
 fn recovery_restores_named_policies_and_their_users() {
-    let Some(world) = World::mountable("policies::recovery") else { return };
+    let world = World::mountable();
     let volume = two_places_more(&world);
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
     let mount = volume.mount();
@@ -124,7 +124,7 @@ fn recovery_restores_named_policies_and_their_users() {
 
 #[test]
 fn moved_files_follow_new_policy() {
-    let Some(world) = World::mountable("policies::rename") else { return };
+    let world = World::mountable();
     let volume = two_places_more(&world);
     let mount = volume.mount();
     for dir in ["plain", "strict", "plain/tree/deep"] {
@@ -159,7 +159,7 @@ fn moved_files_follow_new_policy() {
 
 #[test]
 fn explain_shows_rule_sources_and_shortfalls() {
-    let Some(world) = World::mountable("policies::explain") else { return };
+    let world = World::mountable();
     let volume = two_places_more(&world);
     volume.probe_often();
     volume.cairn(&["policy", "define", "archive", "min=2,target=3"]).ok();
@@ -229,7 +229,7 @@ fn explain_shows_rule_sources_and_shortfalls() {
 
 #[test]
 fn explain_lists_tier_backends_before_replication() {
-    let Some(world) = World::mountable("policies::explain_tiers") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=3,max=4,level=PROGRESSIVE");
     for (name, tier) in [("fast", "ssd"), ("slow", "disk"), ("deep", "archive"), ("other", "")] {
         let tier = if tier.is_empty() { String::new() } else { format!("&tier={tier}") };
@@ -273,7 +273,7 @@ fn explain_lists_tier_backends_before_replication() {
 
 #[test]
 fn undefined_policy_inherits_and_is_reported() {
-    let Some(world) = World::mountable("policies::undefined") else { return };
+    let world = World::mountable();
     let volume = two_places_more(&world);
     volume.cairn(&["policy", "define", "archive", "target=3"]).ok();
     let mount = volume.mount();

@@ -14,7 +14,7 @@ fn coverage(volume: &Volume<'_>, id: &str) -> Value {
 
 #[test]
 fn status_and_recovery_report_backend_contents() {
-    let Some(world) = World::mountable("recoverability::one_backend") else { return };
+    let world = World::mountable();
     let mut urls = ["b", "c", "d"].map(|name| world.backend_url(name)).to_vec();
     urls.push(format!("{}&complete=1", world.backend_url("all")));
     let volume = world.volume_on(&urls, "");
@@ -54,7 +54,7 @@ fn status_and_recovery_report_backend_contents() {
 
 #[test]
 fn an_outage_is_never_ok_and_its_alarms_name_files() {
-    let Some(world) = World::mountable("recoverability::outage") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["replication.probe_interval_s=1", "events.alarm_after_s=1"]);
     let (path, told) = (volume.dir.join("cairn.toml"), world.path("told"));
@@ -93,7 +93,7 @@ fn an_outage_is_never_ok_and_its_alarms_name_files() {
 
 #[test]
 fn holes_do_not_count_as_used_space() {
-    let Some(world) = World::mountable("recoverability::sparse") else { return };
+    let world = World::mountable();
     let volume = world
         .volume_on(&[format!("{}&stop=1GB", world.backend_url("b"))], "on_degraded=fail,target=2");
     let mount = volume.mount();

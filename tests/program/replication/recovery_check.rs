@@ -10,7 +10,7 @@ fn passed(volume: &Volume<'_>) -> bool {
 
 #[test]
 fn damaged_pack_head_is_rewritten() {
-    let Some(world) = World::mountable("recovery_check::head") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[world.archives_url("car", "b")], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();
@@ -26,7 +26,7 @@ fn damaged_pack_head_is_rewritten() {
 
 #[test]
 fn lost_checkpoint_files_are_uploaded_again() {
-    let Some(world) = World::mountable("recovery_check::files") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();
@@ -41,7 +41,7 @@ fn lost_checkpoint_files_are_uploaded_again() {
 
 #[test]
 fn fault_that_cannot_be_repaired_is_not_ok() {
-    let Some(world) = World::mountable("recovery_check::newer") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();
@@ -52,7 +52,7 @@ fn fault_that_cannot_be_repaired_is_not_ok() {
     let intact = fs::read(&head).unwrap();
     let newer = format!("{line}\n{}\n", &digest[..64]);
     fs::write(&head, &newer).unwrap();
-    volume.cairn(&["heal"]);
+    volume.cairn(&["heal"]).may_fail();
     assert!(volume.conditions().contains(&"recovery_check_failed".to_owned()));
     assert_eq!(fs::read_to_string(&head).unwrap(), newer);
     fs::write(&head, intact).unwrap();
@@ -63,7 +63,7 @@ fn fault_that_cannot_be_repaired_is_not_ok() {
 
 #[test]
 fn ok_means_that_a_new_backend_has_a_checkpoint() {
-    let Some(world) = World::mountable("recovery_check::new") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();
@@ -78,8 +78,8 @@ fn ok_means_that_a_new_backend_has_a_checkpoint() {
 
 #[test]
 fn cost_does_not_grow_with_the_packs() {
-    let Some(world) = World::mountable("recovery_check::cost") else { return };
-    let Some(s3) = S3Server::start(&world, "recovery_check::cost") else { return };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     let proxy = Proxy::counting(s3.port());
     let volume = world.volume_on(&[s3.url_by(proxy.port(), "p", "")], "min=2,target=2");
     let mount = volume.mount();
@@ -103,7 +103,7 @@ fn cost_does_not_grow_with_the_packs() {
 
 #[test]
 fn check_that_never_finishes_is_not_ok() {
-    let Some(world) = World::mountable("recovery_check::unfinished") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount();
     mount.try_write(1).unwrap();

@@ -70,7 +70,7 @@ fn assert_recovers(world: &World, from: &str, keys: &[&str], files: usize) {
 
 #[test]
 fn laptop_works_without_its_only_disk() {
-    let Some(world) = World::mountable("removable::laptop") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[removable(&world)], TWO_COPIES);
     configure(&volume);
     let mount = volume.mount();
@@ -100,7 +100,7 @@ fn laptop_works_without_its_only_disk() {
 
 #[test]
 fn strict_policy_fails_at_once_until_the_ejection_is_undone() {
-    let Some(world) = World::mountable("removable::strict") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[removable(&world)], "min=2,target=2,on_degraded=fail");
     configure(&volume);
     let mount = volume.mount();
@@ -113,7 +113,7 @@ fn strict_policy_fails_at_once_until_the_ejection_is_undone() {
 
 #[test]
 fn sync_and_umount_find_a_disk_before_the_next_probe() {
-    let Some(world) = World::mountable("removable::sync") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[removable(&world)], TWO_COPIES);
     volume.set(&["replication.retry_interval_s=300"]);
     rename(&world, "usb", "drawer");
@@ -131,7 +131,7 @@ fn sync_and_umount_find_a_disk_before_the_next_probe() {
 
 #[test]
 fn disk_that_cannot_catch_up_needs_force() {
-    let Some(world) = World::mountable("removable::force") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[removable(&world)], TWO_COPIES);
     let mount = volume.mount();
     volume.cairn(&["queue", "pause", "--backend", "usb"]).ok();
@@ -143,7 +143,7 @@ fn disk_that_cannot_catch_up_needs_force() {
 
 #[test]
 fn only_an_overdue_or_failing_disk_raises_an_alarm() {
-    let Some(world) = World::mountable("removable::alarm") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[world.backend_url("nas"), removable(&world)], TWO_COPIES);
     configure(&volume);
     rename(&world, "usb", "safe");
@@ -166,7 +166,7 @@ fn only_an_overdue_or_failing_disk_raises_an_alarm() {
 
 #[test]
 fn cache_and_gc_go_on_without_the_disk() {
-    let Some(world) = World::mountable("removable::cache") else { return };
+    let world = World::mountable();
     let volume = world.volume_on(&[world.backend_url("nas"), removable(&world)], "min=1,target=2");
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "64MiB"]);
     write_files(&mount.at, 0..8);
@@ -183,7 +183,7 @@ fn cache_and_gc_go_on_without_the_disk() {
 
 #[test]
 fn encrypted_disks_take_turns_at_one_path() {
-    let Some(world) = as_root("removable::rotation") else { return };
+    let world = as_root();
     let path = world.text("usb/cairn");
     let disk = plug(&world, "a");
     let volume = world.encrypted_volume(&[format!("{path}?removable=1&domain=a")], TWO_COPIES);
@@ -210,7 +210,7 @@ fn encrypted_disks_take_turns_at_one_path() {
 
 #[test]
 fn blank_disk_replaces_a_lost_one() {
-    let Some(world) = as_root("removable::blank") else { return };
+    let world = as_root();
     let lost = plug(&world, "lost");
     let volume = world.volume(&["usb"], TWO_COPIES);
     let mount = volume.mount();
@@ -229,7 +229,7 @@ fn blank_disk_replaces_a_lost_one() {
 
 #[test]
 fn backups_stay_incremental_after_a_swap() {
-    let Some(world) = World::mountable("removable::backups") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::write(mount.path("file"), Random::new(1).bytes(100_000)).unwrap();
     world.run_ok("age-keygen", &["-o", IDENTITY]);

@@ -10,7 +10,7 @@ use crate::support::{HttpMount, S3Server, World, token, wait_until};
 
 #[test]
 fn settings_apply_immediately_and_persist() {
-    let Some(world) = World::mountable("settings::set") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
@@ -56,7 +56,7 @@ fn settings_apply_immediately_and_persist() {
 
 #[test]
 fn manual_mode_heals_only_on_request() {
-    let Some(world) = World::mountable("settings::by_hand") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
     let mount = volume.mount();
     let set = |value: &str| volume.cairn(&["config", "set", value]).ok();
@@ -94,7 +94,7 @@ fn manual_mode_heals_only_on_request() {
 
 #[test]
 fn excess_copies_are_trimmed_on_request() {
-    let Some(world) = World::mountable("settings::trim") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c", "d"], "min=1,target=4,max=4");
     let site = HttpMount::new(&volume);
     let operator = token(&volume, "bob", "operator");
@@ -113,7 +113,7 @@ fn excess_copies_are_trimmed_on_request() {
 
 #[test]
 fn backend_settings_change_while_in_use() {
-    let Some(world) = World::mountable("settings::backend") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -165,9 +165,8 @@ fn backend_settings_change_while_in_use() {
 
 #[test]
 fn setting_that_breaks_a_working_backend_changes_nothing() {
-    let test = "settings::breaking";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(server) = S3Server::start(&world, test) else { return };
+    let world = World::mountable();
+    let server = S3Server::start(&world);
     let volume = world.volume_on(&[server.url("data", "&id=b")], "min=2,target=2");
     let mount = volume.mount();
     wait_until("the backend is up", || volume.status()["backends"][1]["state"] == "up");

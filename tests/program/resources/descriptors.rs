@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::support::{World, skip};
+use crate::support::{World, cannot_run};
 
 /// Number of files open for writing at once, if this process's limit allows it.
 const FILES: usize = 20_000;
@@ -25,15 +25,13 @@ fn bytes_of(number: usize) -> Vec<u8> {
 #[test]
 #[ignore = "long; run by `scripts/soak long`"]
 fn thousands_of_open_files_fit_in_1024_descriptors() {
-    let test = "descriptors::twenty_thousand";
-    let Some(world) = World::mountable(test) else { return };
+    let world = World::mountable();
     // This process needs one descriptor per file, but the daemon must not.
     let own = getrlimit(Resource::Nofile);
     let most = own.maximum.map_or(usize::MAX, |most| most as usize);
     let files_open = FILES.min(most.saturating_sub(SPARE));
     if files_open < 4 * LIMIT as usize {
-        skip(test, &format!("this process may open only {most} files"));
-        return;
+        cannot_run(&format!("this process may open only {most} files"));
     }
     println!("{files_open} files");
     let wanted = (files_open + SPARE) as u64;
@@ -55,8 +53,7 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
         match command.output() {
             Ok(output) => assert!(output.status.success(), "{output:?}"),
             Err(error) => {
-                skip(test, &format!("prlimit: {error}"));
-                return;
+                cannot_run(&format!("prlimit: {error}"));
             }
         }
         volume.mounted()

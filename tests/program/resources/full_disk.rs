@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Volume, World, detach, skip, wait_until};
+use crate::support::{Volume, World, cannot_run, detach, wait_until};
 
 pub(super) const MIB: usize = 1 << 20;
 
@@ -15,8 +15,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Reports a skip and returns `None` if loop mounts are unavailable.
-    pub fn new(test: &str, world: &World, name: &str, mib: u64) -> Option<Self> {
+    pub fn new(world: &World, name: &str, mib: u64) -> Self {
         let (image, at) = (world.path(&format!("{name}.img")), world.make_dir(name));
         File::create(&image).unwrap().set_len(mib * MIB as u64).unwrap();
         let run = |program: &str, words: &[&str], paths: &[&Path]| {
@@ -30,10 +29,9 @@ impl Disk {
         let made = run("mkfs.ext4", &["-q", "-F", "-m", "0"], &[&image])
             .and_then(|()| run("mount", &["-o", "loop"], &[&image, &at]));
         match made {
-            Ok(()) => Some(Self { at }),
+            Ok(()) => Self { at },
             Err(reason) => {
-                skip(test, &format!("no filesystem in a file: {}", reason.trim()));
-                None
+                cannot_run(&format!("no filesystem in a file: {}", reason.trim()));
             }
         }
     }
@@ -85,15 +83,14 @@ pub(super) fn volume_at<'w>(world: &'w World, dir: PathBuf, words: &[&str]) -> V
     world.cairn(&all).ok();
     let volume = Volume { world, dir };
     // A point before a deletion keeps the data until the disk is nearly full.
-    volume.cairn(&["config", "set", "restore_points.quiet_s=0"]).ok();
+    volume.disable_burst_points();
     volume
 }
 
 #[test]
 fn restore_points_give_up_their_space_on_a_full_disk() {
-    let test = "full_disk::restore_points";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 256);
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
     volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
     let mount = volume.mount();
@@ -109,9 +106,8 @@ fn restore_points_give_up_their_space_on_a_full_disk() {
 
 #[test]
 fn full_disk_returns_enospc_and_recovers() {
-    let test = "full_disk::a_full_disk_is_enospc";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 256);
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
     let mount = volume.mount();
     let path = |number: usize| mount.path(&format!("file-{number}"));
@@ -172,9 +168,8 @@ fn full_disk_returns_enospc_and_recovers() {
 
 #[test]
 fn df_space_is_writable_and_enospc_comes_at_write() {
-    let test = "full_disk::what_df_says";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 224) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 224);
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
     // Raise the memory limits above the size of the disk.
     let config = volume.dir.join("cairn.toml");
@@ -230,9 +225,8 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
 
 #[test]
 fn full_disk_allows_mount_and_delete() {
-    let test = "full_disk::a_volume_on_a_disk_that_is_full";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 192) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 192);
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
     let mount = volume.mount();
     for number in 0..20 {
@@ -258,9 +252,8 @@ fn full_disk_allows_mount_and_delete() {
 
 #[test]
 fn full_backend_is_reported_and_catches_up() {
-    let test = "full_disk::a_full_backend";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "small", 96) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "small", 96);
     let ballast = disk.at.join("ballast");
     // Leave about 12 MiB free.
     let taken = disk.free().saturating_sub(12 * MIB as u64) as usize;

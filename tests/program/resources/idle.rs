@@ -67,7 +67,7 @@ fn await_claim_checks(backend: &Path, rounds: usize) {
 
 #[test]
 fn idle_mount_writes_nothing_and_rarely_wakes() {
-    let Some(world) = World::mountable("idle::writes_nothing") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], POLICY);
     volume.set(&["replication.probe_interval_s=1", "store.collect_interval_s=1"]);
     let mount = idle_mount(&volume);
@@ -93,7 +93,7 @@ fn idle_mount_writes_nothing_and_rarely_wakes() {
 
 #[test]
 fn idle_owner_status_checks_ownership() {
-    let Some(world) = World::mountable("idle::takeover") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], POLICY);
     let mount = idle_mount(&volume);
     let (second, _) = world.recover("b", "second");

@@ -55,7 +55,7 @@ fn walk(at: &Path) -> usize {
 
 #[test]
 fn many_files_stay_within_memory_budget() {
-    let Some(world) = World::mountable("memory::files") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2,wait_on=fsync");
     with_budget(&volume);
     let mount = volume.mount();
@@ -89,7 +89,7 @@ fn many_files_stay_within_memory_budget() {
 
 #[test]
 fn merging_large_deltas_stays_within_budget() {
-    let Some(world) = World::mountable("memory::merge") else { return };
+    let world = World::mountable();
     // Without a backend, no journal adds checkpoints between these.
     let volume = world.volume(&[], "min=1,target=1,max=1");
     with_budget(&volume);
@@ -108,7 +108,7 @@ fn merging_large_deltas_stays_within_budget() {
 
 #[test]
 fn large_files_stay_within_budget_for_all_profiles() {
-    let Some(world) = World::mountable("memory::large") else { return };
+    let world = World::mountable();
     for profile in ["unixfs-v1-2025", "unixfs-v0-2015"] {
         let dir = world.path(profile);
         let text = dir.to_str().unwrap();
@@ -138,7 +138,7 @@ fn large_files_stay_within_budget_for_all_profiles() {
 #[test]
 fn parallel_cold_reads_stay_within_budget() {
     const READERS: u64 = 16;
-    let Some(world) = World::mountable("memory::cold_reads") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     with_budget(&volume);
     let content = |seed| {

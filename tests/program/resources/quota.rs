@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -31,7 +30,7 @@ fn fill(path: &Path, bytes: u64) -> std::io::Result<()> {
 
 #[test]
 fn exceeding_directory_quota_returns_edquot() {
-    let Some(world) = World::mountable("quota::directory") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let at = |name: &str| mount.path(name);
@@ -91,7 +90,7 @@ fn exceeding_directory_quota_returns_edquot() {
 
 #[test]
 fn root_quota_sets_volume_size() {
-    let Some(world) = World::mountable("quota::volume") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     // A quota can be set on an unmounted volume.
     volume.cairn(&["quota", "set", "/", "--size", "8MiB"]).ok();
@@ -137,7 +136,7 @@ fn root_quota_sets_volume_size() {
 
 #[test]
 fn an_import_that_exceeds_a_quota_leaves_nothing() {
-    let Some(world) = World::mountable("quota::import") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     for dir in ["tree", "tree/sub", "q"] {
@@ -161,7 +160,7 @@ fn an_import_that_exceeds_a_quota_leaves_nothing() {
 
 #[test]
 fn quota_survives_kill_and_recovery() {
-    let Some(world) = World::mountable("quota::recovery") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("q/inner")).unwrap();
@@ -185,11 +184,8 @@ fn quota_survives_kill_and_recovery() {
     File::create(mount.path("q/last")).unwrap();
     refused(File::create(mount.path("q/more")), Errno::DQUOT);
     refused(fill(&mount.path("q/last"), MIB + 1), Errno::DQUOT);
-    let mut listed = Command::new("getfattr");
-    listed.args(["-d", "-m", "-"]).arg(mount.path("q"));
-    if let Ok(output) = listed.output() {
-        assert!(!String::from_utf8_lossy(&output.stdout).contains("quota"));
-    }
+    let listed = world.run_ok("getfattr", &["-d", "-m", "-", &mount.text("q")]);
+    assert!(!listed.contains("quota"), "{listed}");
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
 }

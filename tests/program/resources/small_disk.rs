@@ -31,9 +31,8 @@ fn assert_has_leaves(path: &Path, count: u32) {
 #[test]
 fn cache_takes_a_file_larger_than_its_disk() {
     for cache_size in ["32MiB", "20GiB"] {
-        let test = "small_disk::large_file";
-        let Some(world) = World::mountable(test) else { return };
-        let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
+        let world = World::mountable();
+        let disk = Disk::new(&world, "disk", 256);
         let backends = ["b", "c"].map(|name| format!("--backend={}", world.backend_url(name)));
         let words = [&backends[0], &backends[1], "--local-role=cache", "--cache-size", cache_size];
         let volume = volume_at(&world, disk.at.join("volume"), &words);
@@ -51,9 +50,8 @@ fn cache_takes_a_file_larger_than_its_disk() {
 
 #[test]
 fn writer_waits_for_eviction_again_after_an_outage() {
-    let test = "small_disk::outage";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 160) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 160);
     let backend = format!("--backend={}", world.backend_url("b"));
     let words = [&backend, "--local-role=cache", "--policy=min=1,target=1,wait_on=fsync"];
     let volume = volume_at(&world, disk.at.join("volume"), &words);
@@ -68,9 +66,8 @@ fn writer_waits_for_eviction_again_after_an_outage() {
 
 #[test]
 fn writer_waits_through_a_short_outage() {
-    let test = "small_disk::short_outage";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 160) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 160);
     let backend = format!("--backend={}", world.backend_url("b"));
     let words = [&backend, "--local-role=cache", "--policy=min=1,target=1,wait_on=fsync"];
     let volume = volume_at(&world, disk.at.join("volume"), &words);
@@ -99,9 +96,8 @@ fn writer_waits_through_a_short_outage() {
 
 #[test]
 fn recovery_onto_a_small_disk_makes_a_cache() {
-    let test = "small_disk::recovery";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(disk) = Disk::new(test, &world, "disk", 160) else { return };
+    let world = World::mountable();
+    let disk = Disk::new(&world, "disk", 160);
     let mount = world.mount_new_volume(&[]);
     write_leaves(&mount.path("large"), 180);
     mount.umount().ok();

@@ -11,7 +11,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::{World, http_client, skip, wait_until};
+use super::{World, cannot_run, http_client, wait_until};
 
 /// Ends a command that hangs. It replaces the driver's 30 seconds for a script, which an
 /// accessibility audit exceeds on a loaded machine.
@@ -50,8 +50,8 @@ impl Drop for Chromium {
 }
 
 impl Chromium {
-    /// Starts the browser, or returns `None` if `chromedriver` is not installed (a failure in CI).
-    pub fn start(world: &World, test: &str) -> Option<Self> {
+    /// Starts the browser.
+    pub fn start(world: &World) -> Self {
         let mut command = world.command("chromedriver");
         // The browser decodes file names according to the locale.
         command.arg("--port=0").env("LC_ALL", "C.UTF-8");
@@ -59,8 +59,7 @@ impl Chromium {
         let mut driver = match command.spawn() {
             Ok(driver) => driver,
             Err(error) => {
-                skip(test, &format!("chromedriver: {error} (Debian: chromium-driver)"));
-                return None;
+                cannot_run(&format!("chromedriver: {error} (Debian: chromium-driver)"));
             }
         };
         let said = BufReader::new(driver.stdout.take().unwrap()).lines().map_while(Result::ok);
@@ -84,7 +83,7 @@ impl Chromium {
             browser.call(Method::POST, "", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         let id = made["sessionId"].as_str().unwrap();
         browser.session = format!("{}/{id}", browser.session);
-        Some(browser)
+        browser
     }
 
     fn call(&self, method: Method, path: &str, body: &Value) -> Value {

@@ -2,9 +2,13 @@
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use super::{Mount, PATIENCE, Run, Volume, World, run};
+use age::secrecy::ExposeSecret;
+use rustix::fs::XattrFlags;
+
+use super::{Mount, PATIENCE, Run, Volume, World, difference, run, snapshot};
 
 /// The age identity file that opens the backends of [`World::encrypted_volume`].
 pub const IDENTITY: &str = "identity.txt";
@@ -16,6 +20,7 @@ impl World {
     }
 
     /// Runs any program in this home directory.
+    #[must_use = "check the exit code"]
     pub fn run(&self, program: &str, arguments: &[&str]) -> Run {
         let mut command = self.command(program);
         command.args(arguments);
@@ -49,12 +54,21 @@ impl World {
         self.folder("volume").mount_with(&[&["--backend", &b, "--backend", &c], arguments].concat())
     }
 
+    /// Writes a new age identity to the file `name`, and returns its public key.
+    pub fn make_identity(&self, name: &str) -> String {
+        #[expect(deprecated, reason = "this is the kind of key that `age-keygen` makes")]
+        let identity = age::x25519::Identity::generate();
+        let path = self.path(name);
+        fs::write(&path, format!("{}\n", identity.to_string().expose_secret())).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+        identity.to_public().to_string()
+    }
+
     /// Creates a volume in `folder` whose keys are those of the volume `keys`. That one is made
     /// first, with a slot for [`IDENTITY`], which is faster to open than a passphrase.
     pub fn init_encrypted(&self, folder: &str, urls: &[String], policy: &str) -> Volume<'_> {
         if !self.path("keys").exists() {
-            self.run_ok("age-keygen", &["-o", IDENTITY]);
-            let recipient = self.run_ok("age-keygen", &["-y", IDENTITY]);
+            let recipient = self.make_identity(IDENTITY);
             self.folder("keys").cairn(&["init"]).ok();
             self.folder("keys").cairn(&["key", "add", "--recipient", &recipient]).ok();
         }
@@ -93,14 +107,24 @@ impl World {
         fs::write(top.join("new\nline"), b"y").unwrap();
         self.run_ok("chmod", &["4711", &at("sub/file-3")]);
         self.run_ok("touch", &["-d", "1961-04-12T06:07:00.123456789Z", &at("sub/file-4")]);
-        self.run_ok("setfattr", &["-n", "user.colour", "-v", "blue", &at("sub/file-5")]);
+        rustix::fs::setxattr(at("sub/file-5"), "user.colour", b"blue", XattrFlags::empty())
+            .unwrap();
     }
 
-    /// Asserts that `rsync` finds no difference, including hard links, xattrs and times.
+    /// Asserts that two trees are equal, including hard links, xattrs and times.
     #[track_caller]
     pub fn assert_same_tree(&self, a: &Path, b: &Path) {
-        let (a, b) = (format!("{}/", a.display()), format!("{}/", b.display()));
-        assert_eq!(self.run_ok("rsync", &["-aHXnci", "--delete", &a, &b]), "", "trees differ");
+        let home = self.path("");
+        let differences = difference(&snapshot(&home.join(a)), &snapshot(&home.join(b)));
+        assert!(
+            differences.is_empty(),
+            "the trees differ:
+{}",
+            differences.join(
+                "
+"
+            )
+        );
     }
 }
 

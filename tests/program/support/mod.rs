@@ -5,24 +5,18 @@
 //! panics.
 
 mod chromium;
-mod cloud;
-mod cluster;
 mod commands;
 mod crash_model;
 mod http_mount;
-mod kubo;
 mod numbered_files;
 mod operator;
 mod oracle;
-mod pinata;
 mod port;
 mod proxy;
+mod requirements;
 mod run;
-mod s3;
-mod sshd;
-mod tls;
+mod servers;
 pub mod tree;
-mod webdav;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,24 +24,25 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 pub use self::chromium::{Chromium, VIEWPORTS};
-pub use self::cloud::{CLOUD_KEY, Cloud, Kind as CloudKind};
-pub use self::cluster::ClusterPeer;
 pub use self::commands::{IDENTITY, Mounted};
 pub use self::crash_model::Random;
 pub use self::http_mount::{HttpMount, HttpResponse, token};
-pub use self::kubo::KuboDaemon;
 pub use self::numbered_files::{all_read, content, write_files};
 pub use self::operator::has_block_of;
 pub use self::oracle::{Ack, Stop, Writer};
-pub use self::pinata::{Behaviour, FakePinata, JWT, is_public};
 pub use self::port::free_port;
 pub use self::proxy::{Proxy, open_with_retries};
+pub use self::requirements::{cannot_run, installed, is_on_path, require_fuse, require_programs};
 pub use self::run::{Run, run};
-pub use self::s3::{S3Implementation, S3Server, SECRET, write_keys as write_s3_keys};
-pub use self::sshd::Sshd;
-pub use self::tls::TlsFront;
+pub use self::servers::cloud::{CLOUD_KEY, Cloud, Kind as CloudKind};
+pub use self::servers::cluster::ClusterPeer;
+pub use self::servers::kubo::KuboDaemon;
+pub use self::servers::pinata::{Behaviour, FakePinata, JWT, is_public};
+pub use self::servers::s3::{S3Implementation, S3Server, SECRET, write_keys as write_s3_keys};
+pub use self::servers::sshd::Sshd;
+pub use self::servers::tls::TlsFront;
+pub use self::servers::webdav::{DAV_SECRET, DavKind, DavServer};
 pub use self::tree::{Entry, difference, make_tree, snapshot};
-pub use self::webdav::{DAV_SECRET, DavKind, DavServer};
 
 /// A temporary home directory that holds everything a test creates.
 pub struct World {
@@ -68,18 +63,10 @@ impl World {
         Self { dir }
     }
 
-    /// Creates a world for a test that mounts, or returns `None` without FUSE (a failure in CI).
-    pub fn mountable(test: &str) -> Option<Self> {
-        let fuse = fs::File::options().read(true).write(true).open("/dev/fuse");
-        let mut reason = fuse.err().map(|error| format!("/dev/fuse cannot be opened: {error}"));
-        if !rustix::process::geteuid().is_root() {
-            let helper = Command::new("fusermount3").arg("--version").output();
-            reason =
-                reason.or(helper.err().map(|error| format!("fusermount3 cannot be run: {error}")));
-        }
-        let Some(reason) = reason else { return Some(Self::new()) };
-        skip(test, &reason);
-        None
+    /// Creates a world for a test that mounts.
+    pub fn mountable() -> Self {
+        require_fuse();
+        Self::new()
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -99,6 +86,8 @@ impl World {
 
     /// Returns a command that runs `program` in this home directory, without `CAIRN_*` variables.
     pub fn command(&self, program: &str) -> Command {
+        requirements::assert_allowed_in_tier(program);
+
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("CAIRN_") {
@@ -113,6 +102,7 @@ impl World {
     }
 
     /// Runs `cairn` with the given arguments.
+    #[must_use = "check the exit code"]
     pub fn cairn<S: AsRef<std::ffi::OsStr>>(&self, words: &[S]) -> Run {
         let mut command = self.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(words);
@@ -139,15 +129,6 @@ impl World {
             words.extend(["--backend".to_owned(), url.clone()]);
         }
         self.cairn(&words).ok();
-        // Points before bursts come at times that depend on the machine's speed, and keep deleted
-        // data. The tests of them turn them on.
-        let config = volume.dir.join("cairn.toml");
-        let text = fs::read_to_string(&config).unwrap();
-        fs::write(
-            config,
-            text.replace("\n[restore_points]\n", "\n[restore_points]\nquiet_s = 0\n"),
-        )
-        .unwrap();
         volume
     }
 
@@ -162,29 +143,6 @@ impl World {
     }
 }
 
-/// Returns the path of something that `scripts/setup` installs in the target directory, or `None` if
-/// it is missing (a failure in CI).
-pub fn installed(test: &str, path: &str) -> Option<PathBuf> {
-    let full = Path::new(env!("CARGO_TARGET_TMPDIR")).parent()?.join(path);
-    if !full.exists() {
-        skip(test, &format!("there is no {} (scripts/test installs it)", full.display()));
-    }
-    full.exists().then_some(full)
-}
-
-/// Records a skipped test for `scripts/test` to count. Panics in CI, where no test may be skipped.
-pub fn skip(test: &str, reason: &str) {
-    assert!(
-        std::env::var("CI").as_deref() != Ok("true"),
-        "{test}: {reason}; skipping is not allowed in CI"
-    );
-    let list = Path::new(env!("CARGO_TARGET_TMPDIR")).join("skipped");
-    let line = format!("{test}: {reason}\n");
-    let mut file = fs::File::options().append(true).create(true).open(list).unwrap();
-    std::io::Write::write_all(&mut file, line.as_bytes()).unwrap();
-    eprint!("SKIPPED {line}");
-}
-
 /// A volume directory.
 pub struct Volume<'w> {
     pub world: &'w World,
@@ -197,6 +155,7 @@ impl<'w> Volume<'w> {
     }
 
     /// Runs `cairn WORDS.. --volume DIR`.
+    #[must_use = "check the exit code"]
     pub fn cairn(&self, words: &[&str]) -> Run {
         let mut all: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
         all.extend(["--volume".to_owned(), self.text()]);
@@ -260,6 +219,7 @@ impl Mount<'_> {
     }
 
     /// Runs `cairn umount`.
+    #[must_use = "check the exit code"]
     pub fn umount(mut self) -> Run {
         self.mounted = false;
         self.world.cairn(&[Path::new("umount"), &self.at])

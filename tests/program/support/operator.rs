@@ -20,6 +20,15 @@ impl World {
         (volume, run)
     }
 
+    /// Like [`Self::recover`], after it has moved the backends `lost` out of reach. A recovered
+    /// volume would otherwise read from all the backends that its settings name.
+    pub fn recover_without(&self, lost: &[&str], backend: &str, folder: &str) -> Volume<'_> {
+        for name in lost {
+            fs::rename(self.path(name), self.path(&format!("{name}.lost"))).unwrap();
+        }
+        self.recover(backend, folder).0
+    }
+
     /// Copies `from` to `to` with `cp -a`.
     pub fn copy(&self, from: &str, to: &str) {
         let mut command = self.command("cp");
@@ -45,6 +54,12 @@ impl<'w> Volume<'w> {
 
     pub fn set(&self, settings: &[&str]) {
         self.cairn(&[&["config", "set"], settings].concat()).ok();
+    }
+
+    /// Turns off the restore points before bursts, from the next mount on. They keep deleted data
+    /// and cost requests, at times that depend on the machine's speed.
+    pub fn disable_burst_points(&self) {
+        self.set(&["restore_points.quiet_s=0"]);
     }
 
     /// Returns the kinds of the safety conditions in the status.

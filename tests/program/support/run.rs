@@ -32,6 +32,13 @@ impl Run {
         self
     }
 
+    /// Accepts success or an orderly failure, for a command whose effect the test checks instead.
+    /// A usage error, a panic or a signal still fails the test.
+    #[track_caller]
+    pub fn may_fail(self) {
+        assert!(![2, 101, -1].contains(&self.code), "{self:#?}");
+    }
+
     #[track_caller]
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|e| panic!("{e}: {self:#?}"))
@@ -46,6 +53,7 @@ fn is_cairn_mount(command: &Command) -> bool {
 }
 
 /// Runs a program to completion. Kills it and panics if it exceeds `deadline`.
+#[must_use = "check the exit code"]
 pub fn run(mut command: Command, deadline: Duration) -> Run {
     if let Ok(options) = std::env::var("CAIRN_TEST_MOUNT_OPTIONS")
         && is_cairn_mount(&command)
@@ -54,7 +62,10 @@ pub fn run(mut command: Command, deadline: Duration) -> Run {
     }
     let shown = format!("{command:?}");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap_or_else(|e| panic!("{shown}: {e}"));
+    let mut child = command.spawn().unwrap_or_else(|error| {
+        super::require_programs(&[&command.get_program().to_string_lossy()]);
+        panic!("{shown}: {error}")
+    });
     let pid = rustix::process::Pid::from_child(&child);
     let read = |mut pipe: Box<dyn Read + Send>| {
         std::thread::spawn(move || {

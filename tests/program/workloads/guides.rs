@@ -122,7 +122,7 @@ impl Drop for Guide<'_> {
 
 #[test]
 fn laptop_guide_ends_in_a_recovery() {
-    let Some(world) = World::mountable("guides::laptop") else { return };
+    let world = World::mountable();
     let page = include_str!("../../../src/docs/guide/laptop.md");
     let mut guide = Guide::new(&world, page, "Pictures", &[]);
     let files = guide.files();
@@ -141,8 +141,8 @@ fn laptop_guide_ends_in_a_recovery() {
 
 #[test]
 fn server_guide_ends_in_a_recovery() {
-    let Some(world) = World::mountable("guides::server") else { return };
-    let Some(server) = S3Server::start(&world, "guides::server") else { return };
+    let world = World::mountable();
+    let server = S3Server::start(&world);
     let page = include_str!("../../../src/docs/guide/server.md");
     let example = "s3://my-bucket/data?region=eu-central-1&auth=file:/etc/cairn/s3.keys";
     let mut guide = Guide::new(&world, page, "srv/data", &[(example, server.url("data", ""))]);
@@ -160,8 +160,8 @@ fn server_guide_ends_in_a_recovery() {
 
 #[test]
 fn nas_guide_ends_in_a_recovery() {
-    let Some(world) = World::mountable("guides::nas") else { return };
-    let Some(server) = Sshd::start(&world, "guides::nas") else { return };
+    let world = World::mountable();
+    let server = Sshd::start(&world);
     let page = include_str!("../../../src/docs/guide/nas.md");
     let offsite = format!("{}&domain=offsite&", server.url("offsite"));
     let mut guide =

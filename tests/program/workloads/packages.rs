@@ -3,27 +3,24 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{World, run, skip};
+use crate::support::{World, cannot_run, run};
 
-/// Returns whether the client can reach its registry.
-fn reachable(test: &str, program: &str, words: &[&str]) -> bool {
+/// Ends the test unless the client can reach its registry.
+fn require_registry(program: &str, words: &[&str]) {
     let answer = Command::new(program).args(words).output();
     let answers = answer.is_ok_and(|answer| answer.status.success());
     if !answers {
-        skip(
-            test,
-            &format!("`{program} {}` fails: not installed, or no registry", words.join(" ")),
-        );
+        cannot_run(&format!(
+            "`{program} {}` fails: not installed, or no registry",
+            words.join(" ")
+        ));
     }
-    answers
 }
 
 /// Runs the script `text` in the mount, with the clients' caches also on the mount.
-fn installs(test: &str, probe: (&str, &[&str]), text: &str, again: &str) {
-    let Some(world) = World::mountable(test) else { return };
-    if !reachable(test, probe.0, probe.1) {
-        return;
-    }
+fn installs(probe: (&str, &[&str]), text: &str, again: &str) {
+    let world = World::mountable();
+    require_registry(probe.0, probe.1);
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     let script = |mount: &crate::support::Mount<'_>, text: &str| {
         let mut bash = mount.world.command("bash");
@@ -60,12 +57,7 @@ second/bin/python -m pip -q install numpy==2.2.6
 second/bin/python -m pip -q uninstall -y numpy
 [ ! -e second/lib/python3*/site-packages/numpy ]"
     );
-    installs(
-        "packages::pip",
-        ("python3", &["-m", "pip", "index", "versions", "six"]),
-        &text,
-        again,
-    );
+    installs(("python3", &["-m", "pip", "index", "versions", "six"]), &text, again);
 }
 
 #[test]
@@ -79,5 +71,5 @@ cp -a node_modules before && rm -rf node_modules
 npm ci --silent --no-fund --no-audit
 diff -r --no-dereference -x .package-lock.json before node_modules
 rm -rf before";
-    installs("packages::npm", ("npm", &["view", "ipfs-car@3.1.0", "version"]), text, again);
+    installs(("npm", &["view", "ipfs-car@3.1.0", "version"]), text, again);
 }

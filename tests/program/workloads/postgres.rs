@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::support::{World, run, skip, wait_until};
+use crate::support::{World, cannot_run, run, wait_until};
 
 /// Rows in `pgbench_accounts` per unit of scale.
 const ACCOUNTS: u32 = 100_000;
@@ -127,13 +127,12 @@ impl Database<'_> {
     }
 }
 
-fn database<'w>(world: &'w World, mount: &Path) -> Option<Database<'w>> {
+fn database<'w>(world: &'w World, mount: &Path) -> Database<'w> {
     let as_root = rustix::process::geteuid().is_root();
     let user = Command::new("id").arg("-u").arg("postgres").output().ok();
     let user = user.and_then(|id| String::from_utf8_lossy(&id.stdout).trim().parse::<u32>().ok());
     let (Some(programs), true) = (programs(), !as_root || user.is_some()) else {
-        skip("postgres", "PostgreSQL (initdb, pgbench, the user postgres) is not installed");
-        return None;
+        cannot_run("PostgreSQL (initdb, pgbench, the user postgres) is not installed");
     };
     let database =
         Database { world, programs, data: mount.join("pg"), sockets: world.make_dir("s"), as_root };
@@ -147,16 +146,16 @@ fn database<'w>(world: &'w World, mount: &Path) -> Option<Database<'w>> {
         chown(&database.sockets, Some(user), None).unwrap();
     }
     fs::set_permissions(&database.data, fs::Permissions::from_mode(0o700)).unwrap();
-    Some(database)
+    database
 }
 
 #[test]
 #[ignore = "long; run by `scripts/soak long`"]
 fn postgresql_keeps_commits_after_daemon_kill() {
-    let Some(world) = World::mountable("postgres") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     let mut mount = volume.mount();
-    let Some(database) = database(&world, &mount.at) else { return };
+    let database = database(&world, &mount.at);
     database.run("initdb", &["-k", "-A", "trust", "-D", database.data.to_str().unwrap()]);
     let mut server = database.serve();
     database.run("pgbench", &["-i", "-q", "-s", "1"]);
@@ -197,9 +196,9 @@ fn postgresql_keeps_commits_after_daemon_kill() {
 
 #[test]
 fn postgresql_keeps_commits_after_disk_loss() {
-    let Some(world) = World::mountable("postgres") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
-    let Some(database) = database(&world, &mount.at) else { return };
+    let database = database(&world, &mount.at);
     database.run("initdb", &["-k", "-A", "trust", "-D", database.data.to_str().unwrap()]);
     let mut server = database.serve();
     database.run("pgbench", &["-i", "-q", "-s", "1"]);

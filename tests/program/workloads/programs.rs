@@ -2,21 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Mount, Run, World, difference, make_tree, run, skip, snapshot};
+use crate::support::{Mount, Run, World, cannot_run, difference, make_tree, run, snapshot};
 
-/// Returns a mountable world if all of `programs` are installed.
-fn with(test: &str, programs: &[&str]) -> Option<World> {
-    let world = World::mountable(test)?;
-    for program in programs {
-        if Command::new(program).arg("--version").output().is_err() {
-            skip(test, &format!("{program} is not installed"));
-            return None;
-        }
-    }
-    Some(world)
+/// Returns a mountable world for a test that runs `programs`.
+fn with(programs: &[&str]) -> World {
+    crate::support::require_programs(programs);
+    World::mountable()
 }
 
 /// Runs a script in the mount under `set -euo pipefail`.
@@ -28,7 +21,7 @@ fn script(mount: &Mount<'_>, text: &str) -> Run {
 
 #[test]
 fn git_clones_packs_checks_and_finds_nothing_changed() {
-    let Some(world) = with("programs::git", &["git"]) else { return };
+    let world = with(&["git"]);
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     script(
@@ -57,10 +50,10 @@ git worktree add -q ../third old && git worktree remove ../third
 
 #[test]
 fn git_clones_collects_and_checks_a_real_repository() {
-    let Some(world) = with("programs::git_real", &["git"]) else { return };
+    let world = with(&["git"]);
     let here = env!("CARGO_MANIFEST_DIR");
     if !std::path::Path::new(here).join(".git").exists() {
-        return skip("programs::git_real", "these sources are not a git repository");
+        cannot_run("these sources are not a git repository");
     }
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     let mount = volume.mount();
@@ -88,7 +81,7 @@ for file in $(git ls-files | head -200); do cmp "$file" "../archive/$file"; done
 
 #[test]
 fn sqlite_handles_two_writers_in_both_journal_modes() {
-    let Some(world) = with("programs::sqlite", &["sqlite3"]) else { return };
+    let world = with(&["sqlite3"]);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     for mode in ["wal", "delete"] {
@@ -118,7 +111,7 @@ sqlite3 {mode}.db "SELECT who, count(*), sum(n) FROM t GROUP BY who; PRAGMA inte
 
 #[test]
 fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
-    let Some(world) = with("programs::sqlite_killed", &["sqlite3"]) else { return };
+    let world = with(&["sqlite3"]);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     for mode in ["wal", "delete"] {
         let mount = volume.mount();
@@ -165,7 +158,7 @@ fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
 
 #[test]
 fn tar_and_rsync_preserve_everything() {
-    let Some(world) = with("programs::tar", &["tar", "rsync"]) else { return };
+    let world = with(&["tar", "rsync"]);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     make_tree(&world.path("tree"));
@@ -193,7 +186,7 @@ rsync -aHAX --modify-window=-1 --checksum {tree}/ synced/
 
 #[test]
 fn editors_archives_and_locks_work() {
-    let Some(world) = with("programs::small", &["zip", "unzip", "flock"]) else { return };
+    let world = with(&["zip", "unzip", "flock"]);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     script(
@@ -227,7 +220,7 @@ find . -type f -exec cat {} + > /dev/null & du -s . > /dev/null; rm -rf many out
 
 #[test]
 fn a_crate_is_built_on_the_mount() {
-    let Some(world) = with("programs::cargo", &["cargo"]) else { return };
+    let world = with(&["cargo"]);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("made/src")).unwrap();
@@ -251,7 +244,7 @@ cargo run -q; touch src/lib.rs; cargo run -q; cargo clean -q; [ ! -e target/debu
 
 #[test]
 fn mmap_and_write_are_coherent() {
-    let Some(world) = with("programs::maps", &["python3"]) else { return };
+    let world = with(&["python3"]);
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let said = script(
@@ -295,9 +288,9 @@ PY
 /// File servers refer to files by handles, which must survive a remount. Requires root.
 #[test]
 fn file_handles_survive_remount_and_rename() {
-    let Some(world) = with("programs::handles", &["python3"]) else { return };
+    let world = with(&["python3"]);
     if !rustix::process::geteuid().is_root() {
-        return skip("programs::handles", "open_by_handle_at is for root");
+        cannot_run("open_by_handle_at is for root");
     }
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let by_handle = r"

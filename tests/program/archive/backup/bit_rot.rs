@@ -23,7 +23,7 @@ fn write_files(site: &Site<'_>, random: &mut Random, count: usize) {
 #[test]
 fn one_flipped_bit_loses_at_most_twenty_named_files() {
     for (compression, is_encrypted) in [("zstd", true), ("gzip", false), ("none", true)] {
-        let Some(world) = World::mountable("backup::one_bit") else { return };
+        let world = World::mountable();
         let mut site = Site::new(&world);
         let mut random = Random::new(crate::support::seed());
         if is_encrypted {
@@ -63,7 +63,7 @@ fn one_flipped_bit_loses_at_most_twenty_named_files() {
 
 #[test]
 fn next_backup_repairs_what_a_restore_found() {
-    let Some(world) = World::mountable("backup::remembered") else { return };
+    let world = World::mountable();
     let mut site = Site::new(&world);
     fs::write(world.path("passphrase"), "a long test passphrase").unwrap();
     site.keys = vec!["--passphrase-file".into(), world.text("passphrase")];
@@ -84,7 +84,7 @@ fn next_backup_repairs_what_a_restore_found() {
 
 #[test]
 fn prune_keeps_two_copies_of_the_tree() {
-    let Some(world) = World::mountable("backup::two_trees") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("constant/file", b"constant");
     for round in 0..3 {
@@ -103,7 +103,7 @@ fn prune_keeps_two_copies_of_the_tree() {
 
 #[test]
 fn verify_repairs_the_key_check() {
-    let Some(world) = World::mountable("backup::key_check") else { return };
+    let world = World::mountable();
     let mut site = Site::new(&world);
     world.run_ok("age-keygen", &["-o", "key"]);
     site.keys = vec!["--identity".into(), world.text("key")];

@@ -22,7 +22,7 @@ fn damaged_part_names_its_files_and_heals() {
         |part| fs::write(part, &fs::read(part).unwrap()[..1000]).unwrap(),
     ];
     for damage in damages {
-        let Some(world) = World::mountable("backup::damaged_part") else { return };
+        let world = World::mountable();
         let site = Site::new(&world);
         let [_, second] = two_backups(&site);
         damage(&site.objects("parts", "data")[1]);
@@ -49,7 +49,7 @@ fn damaged_part_names_its_files_and_heals() {
 
 #[test]
 fn indexes_and_configuration_are_not_needed() {
-    let Some(world) = World::mountable("backup::rebuild") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     two_backups(&site);
     let indexes = site.objects("index", "");
@@ -69,7 +69,7 @@ fn indexes_and_configuration_are_not_needed() {
 #[test]
 fn prune_deletes_nothing_while_a_kept_tree_is_unreadable() {
     for folder in ["backups", "parts"] {
-        let Some(world) = World::mountable("backup::prune_refuses") else { return };
+        let world = World::mountable();
         let site = Site::new(&world);
         let [first, second] = two_backups(&site);
         let copies = match folder {
@@ -93,7 +93,7 @@ fn prune_deletes_nothing_while_a_kept_tree_is_unreadable() {
 
 #[test]
 fn prune_keeps_the_sound_one_of_two_copies() {
-    let Some(world) = World::mountable("backup::duplicates") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("file", &Random::new(4).bytes(300_000));
     site.create(&[]);
@@ -109,7 +109,7 @@ fn prune_keeps_the_sound_one_of_two_copies() {
 
 #[test]
 fn prune_honours_rules_holds_and_locks() {
-    let Some(world) = World::mountable("backup::prune") else { return };
+    let world = World::mountable();
     let (site, mut random) = (Site::new(&world), Random::new(5));
     site.write("constant", &random.bytes(100_000));
     let mut ids = Vec::new();
@@ -138,7 +138,7 @@ fn prune_honours_rules_holds_and_locks() {
 
 #[test]
 fn prune_keeps_an_unreadable_part_that_a_backup_may_need() {
-    let Some(world) = World::mountable("backup::unreadable_part") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     two_backups(&site);
     let part = site.objects("parts", "data").remove(0);
@@ -153,7 +153,7 @@ fn prune_keeps_an_unreadable_part_that_a_backup_may_need() {
 
 #[test]
 fn backup_without_a_lost_file_never_displaces_a_complete_one() {
-    let Some(world) = World::mountable("backup::incomplete") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let site = Site { world: &world, mount, target: world.text("target"), keys: Vec::new() };
@@ -175,7 +175,7 @@ fn backup_without_a_lost_file_never_displaces_a_complete_one() {
 
 #[test]
 fn verify_reports_nodes_that_only_ipfs_tools_need() {
-    let Some(world) = World::mountable("backup::lost_nodes") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("dir/file", b"text");
     let first = id(&site.create(&[]));

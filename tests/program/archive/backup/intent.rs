@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{Mounted, Site, assert_same, id};
-use crate::support::{S3Server, Sshd, World, skip, snapshot};
+use crate::support::{S3Server, Sshd, World, cannot_run, snapshot};
 
 fn files_in(world: &World, dir: &str) -> Vec<String> {
     let all = snapshot(&world.path(dir)).into_keys();
@@ -13,7 +13,7 @@ fn files_in(world: &World, dir: &str) -> Vec<String> {
 
 #[test]
 fn exclusions_leave_paths_out() {
-    let Some(world) = World::mountable("backup::exclude") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     for name in ["a.o", "keep.o", "src/b.o", "src/b.c", "build/x", "src/build", "cache/x", "fake/x"]
     {
@@ -41,7 +41,7 @@ fn exclusions_leave_paths_out() {
 
 #[test]
 fn include_takes_patterns_and_literal_names() {
-    let Some(world) = World::mountable("backup::include_patterns") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     for name in
         ["a.tex", "deep/er/b.tex", "deep/c.pdf", "other/d.pdf", "photos [2020]/e", ".cairn-restore"]
@@ -58,8 +58,8 @@ fn include_takes_patterns_and_literal_names() {
 
 #[test]
 fn target_opens_over_sftp_and_as_a_folder() {
-    let Some(world) = World::mountable("backup::sftp_transport") else { return };
-    let Some(server) = Sshd::start(&world, "backup::sftp_transport") else { return };
+    let world = World::mountable();
+    let server = Sshd::start(&world);
     let mut site = Site::new(&world);
     for (name, is_first_remote) in [("one", true), ("two", false)] {
         let mut ways = [world.text(name), server.url(name)];
@@ -80,8 +80,8 @@ fn target_opens_over_sftp_and_as_a_folder() {
 
 #[test]
 fn target_opens_after_a_copy_between_bucket_and_folder() {
-    let Some(world) = World::mountable("backup::s3_transport") else { return };
-    let Some(server) = S3Server::start(&world, "backup::s3_transport") else { return };
+    let world = World::mountable();
+    let server = S3Server::start(&world);
     let mut site = Site::new(&world);
     site.write("file", b"text");
     site.create(&[]);
@@ -101,7 +101,7 @@ fn target_opens_after_a_copy_between_bucket_and_folder() {
 
 #[test]
 fn encryption_in_the_url_is_refused_and_the_own_disk_is_named() {
-    let Some(world) = World::mountable("backup::encrypt_setting") else { return };
+    let world = World::mountable();
     let mut site = Site::new(&world);
     let words = ["backup", "create", &site.mount.text("tree"), "--to", "plain"];
     assert!(world.cairn(&words).ok().stderr.contains("same disk as the volume"));
@@ -118,7 +118,7 @@ fn encryption_in_the_url_is_refused_and_the_own_disk_is_named() {
 
 #[test]
 fn drill_covers_each_directory_and_status_shows_it() {
-    let Some(world) = World::mountable("backup::drill_each") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("file", &[1; 1000]);
     site.write("sub/file", &[2; 10]);
@@ -141,7 +141,7 @@ fn drill_covers_each_directory_and_status_shows_it() {
 
 #[test]
 fn printed_times_select_their_backup_and_local_ones_are_questioned() {
-    let Some(world) = World::mountable("backup::times") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     let created = id(&site.create(&[]));
     let printed =
@@ -165,9 +165,9 @@ fn printed_times_select_their_backup_and_local_ones_are_questioned() {
 
 #[test]
 fn bind_mount_means_its_folder() {
-    let Some(world) = World::mountable("backup::bind_mount") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip("backup::bind_mount", "only root can bind a folder");
+        cannot_run("only root can bind a folder");
     }
     let site = Site::new(&world);
     site.write("index.html", b"one");

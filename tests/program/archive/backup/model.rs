@@ -113,7 +113,7 @@ impl Model<'_> {
 
 #[test]
 fn every_listed_backup_restores_or_is_reported() {
-    let Some(world) = World::mountable("backup::model") else { return };
+    let world = World::mountable();
     let (site, random) = (Site::new(&world), Random::new(seed()));
     let mut model = Model { site, random, trees: BTreeMap::new(), has_damage: false };
     model.change_files();

@@ -8,7 +8,7 @@ use crate::support::{Random, World, make_tree};
 
 #[test]
 fn restore_needs_no_volume_and_keeps_attributes() {
-    let Some(world) = World::mountable("backup::round_trip") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     make_tree(&world.path("source"));
     world.run_ok("cp", &["-aT", &world.text("source"), &site.mount.text("tree")]);
@@ -34,7 +34,7 @@ fn restore_needs_no_volume_and_keeps_attributes() {
 
 #[test]
 fn later_backups_write_only_changes() {
-    let Some(world) = World::mountable("backup::incremental") else { return };
+    let world = World::mountable();
     let (site, mut random) = (Site::new(&world), Random::new(1));
     let mut large = random.bytes(9 << 20);
     site.write("large", &large);
@@ -61,7 +61,7 @@ fn later_backups_write_only_changes() {
 
 #[test]
 fn policies_and_quotas_return_in_a_mount() {
-    let Some(world) = World::mountable("backup::rules") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("thesis/f", b"a");
     let thesis = site.mount.text("tree/thesis");
@@ -86,7 +86,7 @@ fn policies_and_quotas_return_in_a_mount() {
 
 #[test]
 fn conflicts_follow_the_chosen_action() {
-    let Some(world) = World::mountable("backup::conflicts") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     for name in ["letter", "other", "sub/inner"] {
         site.write(name, b"backup");
@@ -119,7 +119,7 @@ fn conflicts_follow_the_chosen_action() {
 
 #[test]
 fn include_selects_whole_names() {
-    let Some(world) = World::mountable("backup::include") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     for name in ["a/b/one", "a/b2", "a/c", "ab"] {
         site.write(name, name.as_bytes());
@@ -134,7 +134,7 @@ fn include_selects_whole_names() {
 
 #[test]
 fn killed_restore_continues() {
-    let Some(world) = World::mountable("backup::resume") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("a-small", b"first");
     site.write("large", &Random::new(2).bytes(6 << 20));
@@ -150,7 +150,7 @@ fn killed_restore_continues() {
 
 #[test]
 fn priority_paths_are_restored_first() {
-    let Some(world) = World::mountable("backup::priority") else { return };
+    let world = World::mountable();
     let (site, mut random) = (Site::new(&world), Random::new(5));
     let names = ["a", "b", "urgent/c", "z"];
     names.iter().for_each(|name| site.write(name, &random.bytes(3 << 20)));
@@ -166,7 +166,7 @@ fn priority_paths_are_restored_first() {
 
 #[test]
 fn restore_copies_the_files_to_a_chosen_backend() {
-    let Some(world) = World::mountable("backup::placement") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=2,max=3,prefer=b");
     let (mount, target) = (volume.mount(), world.text("target"));
     fs::write(mount.path("file"), "text").unwrap();

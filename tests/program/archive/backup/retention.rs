@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{Site, id};
-use crate::support::{Random, World, skip};
+use crate::support::{Random, World, cannot_run};
 
 impl Site<'_> {
     /// Runs a `cairn schedule` command, whose words are separated by spaces.
@@ -33,7 +33,7 @@ impl Site<'_> {
 
 #[test]
 fn schedule_prunes_only_its_own_backups() {
-    let Some(world) = World::mountable("backup::own_backups") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.add_schedule("archive", "--keep-last 12");
     site.add_schedule("often", "--keep-last 1");
@@ -46,7 +46,7 @@ fn schedule_prunes_only_its_own_backups() {
 
 #[test]
 fn newest_sound_backup_is_never_pruned() {
-    let Some(world) = World::mountable("backup::newest_sound") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     let mut random = Random::new(1);
     let mut ids = Vec::new();
@@ -62,7 +62,7 @@ fn newest_sound_backup_is_never_pruned() {
 
 #[test]
 fn stray_files_and_lost_heads_delete_nothing() {
-    let Some(world) = World::mountable("backup::strays") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     let ids = [b"1", b"2"].map(|data| {
         site.write("file", data);
@@ -90,7 +90,7 @@ fn stray_files_and_lost_heads_delete_nothing() {
 
 #[test]
 fn removing_the_last_backup_frees_everything() {
-    let Some(world) = World::mountable("backup::emptied") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.write("file", b"text");
     site.run(&["rm", &id(&site.create(&[]))]).ok();
@@ -100,7 +100,7 @@ fn removing_the_last_backup_frees_everything() {
 
 #[test]
 fn daemon_removes_a_lock_that_it_could_not_release() {
-    let Some(world) = World::mountable("backup::own_lock") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     site.add_schedule("nightly", "--keep-last 1");
     site.run_schedule("nightly");
@@ -114,9 +114,9 @@ fn daemon_removes_a_lock_that_it_could_not_release() {
 
 #[test]
 fn full_target_is_pruned() {
-    let Some(world) = World::mountable("backup::full_target") else { return };
+    let world = World::mountable();
     if !rustix::process::geteuid().is_root() {
-        return skip("backup::full_target", "only root can mount a small disk");
+        cannot_run("only root can mount a small disk");
     }
     let mut site = Site::new(&world);
     let mut random = Random::new(6);

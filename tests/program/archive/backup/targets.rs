@@ -3,20 +3,10 @@
 use std::fs;
 
 use super::{Site, id};
-use crate::support::{Random, S3Server, World, skip};
+use crate::support::{Random, S3Server, World, require_programs};
 
 const GUIDE: &str = include_str!("../../../../src/docs/guide/backups.md");
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/backup-1");
-
-fn has_programs(test: &str, programs: &[&str]) -> bool {
-    let is_missing =
-        |name: &&&str| std::process::Command::new(name).arg("--version").output().is_err();
-    let missing = programs.iter().find(is_missing);
-    if let Some(name) = missing {
-        skip(test, &format!("{name} is not in the PATH"));
-    }
-    missing.is_none()
-}
 
 /// Creates a key file with `age-keygen`, and returns its public key.
 fn new_key(world: &World, name: &str) -> String {
@@ -26,10 +16,8 @@ fn new_key(world: &World, name: &str) -> String {
 
 #[test]
 fn guide_restores_with_age_zstd_and_kubo() {
-    let Some(world) = World::mountable("backup::guide") else { return };
-    if !has_programs("backup::guide", &["age", "zstd", "ipfs"]) {
-        return;
-    }
+    let world = World::mountable();
+    require_programs(&["age", "zstd", "ipfs"]);
     let mut site = Site::new(&world);
     site.target = world.text("backups");
     site.keys = vec!["--encrypt-to".into(), new_key(&world, "backup.key")];
@@ -49,10 +37,8 @@ fn guide_restores_with_age_zstd_and_kubo() {
 
 #[test]
 fn public_key_alone_makes_incremental_backups() {
-    let Some(world) = World::mountable("backup::recipient") else { return };
-    if !has_programs("backup::recipient", &["age"]) {
-        return;
-    }
+    let world = World::mountable();
+    require_programs(&["age"]);
     let mut site = Site::new(&world);
     let (public, other) = (new_key(&world, "key"), new_key(&world, "other"));
     site.write("secret-name", b"secret-content");
@@ -81,7 +67,7 @@ fn public_key_alone_makes_incremental_backups() {
 
 #[test]
 fn passphrase_protects_a_target() {
-    let Some(world) = World::mountable("backup::passphrase") else { return };
+    let world = World::mountable();
     let mut site = Site::new(&world);
     for (name, text) in [("right", "two words\r\n"), ("wrong", "other"), ("empty", "\n")] {
         fs::write(world.path(name), text).unwrap();
@@ -98,7 +84,7 @@ fn passphrase_protects_a_target() {
 
 #[test]
 fn unsuitable_targets_are_refused() {
-    let Some(world) = World::mountable("backup::unsuitable") else { return };
+    let world = World::mountable();
     let mut site = Site::new(&world);
     site.run(&["ls"]).fails(3, &["does not exist"]);
     for (target, code, cause) in [
@@ -126,7 +112,7 @@ fn unsuitable_targets_are_refused() {
 
 #[test]
 fn backup_of_one_backend_has_only_its_files() {
-    let Some(world) = World::mountable("backup::one_backend") else { return };
+    let world = World::mountable();
     let site = Site::new(&world);
     let backends = world.cairn(&["--json", "backend", "ls", &site.mount.text("")]).ok().stdout;
     assert!(backends.contains("\"b\""), "{backends}");
@@ -143,10 +129,8 @@ fn backup_of_one_backend_has_only_its_files() {
 
 #[test]
 fn s3_target_is_pruned_and_safe_from_volume_gc() {
-    let Some(world) = World::mountable("backup::s3") else { return };
-    let Some(server) = S3Server::start(&world, "backup::s3") else {
-        return;
-    };
+    let world = World::mountable();
+    let server = S3Server::start(&world);
     let (mut site, mut random) = (Site::new(&world), Random::new(8));
     site.target = server.url("backups", "");
     site.write("constant", &random.bytes(3 << 20));

@@ -23,7 +23,7 @@ fn write_private(world: &World, name: &str, text: &str) {
 
 #[test]
 fn passphrase_or_recovery_key_restores_the_volume() {
-    let Some(world) = World::mountable("encryption::passphrase") else { return };
+    let world = World::mountable();
     let (volume, plain) = (world.folder("volume"), world.backend_url("b"));
     let url = format!("{plain}&encrypt=1");
     let init = ["init", "--policy", POLICY, "--backend", &url];
@@ -59,7 +59,7 @@ fn passphrase_or_recovery_key_restores_the_volume() {
 
 #[test]
 fn removed_slot_opens_nothing() {
-    let Some(world) = World::mountable("encryption::remove") else { return };
+    let world = World::mountable();
     let urls = ["b", "c"].map(|name| world.backend_url(name));
     let volume = world.encrypted_volume(&urls, "min=3,target=3,max=3");
     let mount = volume.mount();
@@ -106,7 +106,7 @@ fn removed_slot_opens_nothing() {
 
 #[test]
 fn lost_keyring_is_fetched_again_and_never_replaced() {
-    let Some(world) = World::mountable("encryption::unlock") else { return };
+    let world = World::mountable();
     let volume = world.encrypted_volume(&[world.backend_url("b")], POLICY);
     let mount = volume.mount();
     write_secrets(&mount);
@@ -126,7 +126,7 @@ fn lost_keyring_is_fetched_again_and_never_replaced() {
 
 #[test]
 fn plaintext_backend_is_converted_in_place() {
-    let Some(world) = World::mountable("encryption::convert") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=3,target=3,max=3");
     let site = HttpMount::new(&volume);
     write_secrets(&site.mount);
@@ -179,7 +179,7 @@ fn backends_of_other_volumes_are_left_alone() {
 
 #[test]
 fn removed_holder_cannot_return_through_the_backend() {
-    let Some(world) = World::mountable("encryption::forged") else { return };
+    let world = World::mountable();
     let url = world.backend_url("b");
     let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
     world.run_ok("age-keygen", &["-o", "guest.txt"]);
@@ -205,7 +205,7 @@ fn removed_holder_cannot_return_through_the_backend() {
 
 #[test]
 fn backups_and_backends_read_passphrases_alike() {
-    let Some(world) = World::mountable("encryption::forms") else { return };
+    let world = World::mountable();
     let (volume, url) = (world.folder("volume"), world.backend_url("b") + "&encrypt=1");
     write_private(&world, "comment", "# my words\ncafé au lait\n");
     write_private(&world, "composed", "café au lait\n");
@@ -255,7 +255,7 @@ fn plaintext_backend_is_announced_and_the_configuration_keeps_its_mode() {
 
 #[test]
 fn golden_encrypted_backend_is_recovered() {
-    let Some(world) = World::mountable("encryption::golden") else { return };
+    let world = World::mountable();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/encrypted-1.tar.gz");
     world.run_ok("tar", &["--no-same-owner", "-xzf", archive]);
     let volume = world.folder("volume");

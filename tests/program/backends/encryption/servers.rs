@@ -64,7 +64,7 @@ fn hides_and_recovers(world: &World, url: &str, stored: Option<&dyn Fn() -> Path
 
 #[test]
 fn directory_holds_nothing_readable() {
-    let Some(world) = World::mountable("encryption::directory") else { return };
+    let world = World::mountable();
     // Without compression, only the encryption hides the text.
     let url = world.backend_url("b") + "&compress=none";
     hides_and_recovers(&world, &url, Some(&|| world.path("b")));
@@ -72,28 +72,24 @@ fn directory_holds_nothing_readable() {
 
 #[test]
 fn s3_passes_conformance_and_holds_nothing_readable() {
-    let Some(world) = World::mountable("encryption::s3") else { return };
-    let Some(s3) = S3Server::start(&world, "encryption::s3") else {
-        return;
-    };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     passes_conformance(&world, s3.software().longest_name(), &|prefix| s3.url(prefix, ""));
     hides_and_recovers(&world, &s3.url("p", "&compress=none"), Some(&|| s3.download("p")));
 }
 
 #[test]
 fn sftp_passes_conformance_and_recovers() {
-    let Some(world) = World::mountable("encryption::sftp") else { return };
-    let Some(server) = Sshd::start(&world, "encryption::sftp") else { return };
+    let world = World::mountable();
+    let server = Sshd::start(&world);
     passes_conformance(&world, 200, &|folder| server.url(folder));
     hides_and_recovers(&world, &server.url("p"), None);
 }
 
 #[test]
 fn webdav_passes_conformance_and_holds_nothing_readable() {
-    let Some(world) = World::mountable("encryption::webdav") else { return };
-    let Some(server) = DavServer::start(&world, DavKind::Rclone, "encryption::webdav") else {
-        return;
-    };
+    let world = World::mountable();
+    let server = DavServer::start(&world, DavKind::Rclone);
     passes_conformance(&world, 200, &|folder| server.url(folder, ""));
     hides_and_recovers(&world, &server.url("p", ""), Some(&|| server.dir().join("p")));
 }
@@ -102,15 +98,15 @@ fn webdav_passes_conformance_and_holds_nothing_readable() {
 fn azure_and_gcs_pass_conformance() {
     for kind in CloudKind::under_test() {
         let world = World::new();
-        let Some(cloud) = Cloud::start(&world, kind, "encryption::cloud") else { continue };
+        let cloud = Cloud::start(&world, kind);
         passes_conformance(&world, 200, &|prefix| cloud.url(prefix, ""));
     }
 }
 
 #[test]
 fn kubo_passes_conformance_and_holds_only_age_files() {
-    let Some(world) = World::mountable("encryption::kubo") else { return };
-    let Some(kubo) = KuboDaemon::start(&world, "encryption::kubo") else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
     passes_conformance(&world, 200, &|folder| kubo.url(folder));
     hides_and_recovers(&world, &kubo.url("p"), Some(&|| kubo.repo().join("blocks")));
     let pins = kubo
@@ -126,24 +122,22 @@ fn kubo_passes_conformance_and_holds_only_age_files() {
 #[test]
 #[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn ipfs_cluster_recovers() {
-    let Some(world) = World::mountable("encryption::cluster") else { return };
-    let Some(peers) = ClusterPeer::start(&world, "encryption::cluster", 2) else { return };
+    let world = World::mountable();
+    let peers = ClusterPeer::start(&world, 2);
     hides_and_recovers(&world, &peers[0].url("p", "&replication_min=2&replication_max=-1"), None);
 }
 
 #[test]
 fn fake_pinata_recovers() {
-    let Some(world) = World::mountable("encryption::pinata") else { return };
-    let Some(fake) = FakePinata::start(&world, "encryption::pinata") else { return };
+    let world = World::mountable();
+    let fake = FakePinata::start(&world);
     hides_and_recovers(&world, &fake.url(&world, "p"), None);
 }
 
 #[test]
 fn small_read_of_a_cold_file_fetches_about_one_leaf() {
-    let Some(world) = World::mountable("encryption::range") else { return };
-    let Some(s3) = S3Server::start(&world, "encryption::range") else {
-        return;
-    };
+    let world = World::mountable();
+    let s3 = S3Server::start(&world);
     let proxy = Proxy::counting(s3.port());
     let url = s3.url_by(proxy.port(), "p", "");
     let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);

@@ -7,7 +7,7 @@ use crate::support::{IDENTITY, World, wait_until};
 
 #[test]
 fn tampered_objects_are_repaired_from_another_copy() {
-    let Some(world) = World::mountable("encryption::tampering") else { return };
+    let world = World::mountable();
     let urls = ["b", "c"].map(|name| world.backend_url(name));
     let volume = world.encrypted_volume(&urls, "min=3,target=3,max=3");
     let old_head = fs::read(world.path("b/packs/head")).unwrap();
@@ -39,7 +39,7 @@ fn tampered_objects_are_repaired_from_another_copy() {
     fs::write(world.path("b/packs/keys-1.json"), "{}").unwrap();
 
     let mount = volume.mount();
-    volume.cairn(&["backend", "recover", "b", "--wait"]);
+    volume.cairn(&["backend", "recover", "b", "--wait"]).may_fail();
     wait_until("the backend is repaired", || {
         let keys = volume.cairn(&["--json", "key", "ls"]).ok().json();
         volume.is_settled()
@@ -57,7 +57,7 @@ fn tampered_objects_are_repaired_from_another_copy() {
 
 #[test]
 fn planted_plaintext_history_is_not_recovered() {
-    let Some(world) = World::mountable("encryption::planted") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], super::POLICY);
     volume.cairn(&["checkpoint", "--now"]).ok();
     // Someone who saw the backend before its conversion continues that history.

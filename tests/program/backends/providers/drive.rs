@@ -26,8 +26,8 @@ struct FakeDrive {
 }
 
 impl FakeDrive {
-    fn start(world: &World, test: &str) -> Option<Self> {
-        let rclone = super::rclone::program(test)?;
+    fn start(world: &World) -> Self {
+        let rclone = super::rclone::program();
         let (cert, key) = (world.text("cert.pem"), world.text("key.pem"));
         let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=fake \
                        -addext subjectAltName=DNS:*.googleapis.com -out cert.pem -keyout key.pem";
@@ -42,7 +42,7 @@ impl FakeDrive {
         write_private(&world.path("rclone"), &wrapper, 0o700);
         let drive = Self { fake, program: world.text("rclone"), config: world.text("drive.conf") };
         drive.expire_token();
-        Some(drive)
+        drive
     }
 
     fn expire_token(&self) {
@@ -63,7 +63,7 @@ impl FakeDrive {
 #[test]
 fn fake_drive_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(drive) = FakeDrive::start(&world, "drive::network") else { return };
+    let drive = FakeDrive::start(&world);
     let proxy = Proxy::start(drive.fake.port());
     drive.fake.set(json!({ "through": proxy.port() }));
     assert_conformance(|folder| open_with_retries(&spec(&drive.url(folder))));
@@ -72,8 +72,8 @@ fn fake_drive_passes_conformance_on_bad_network() {
 
 #[test]
 fn volume_recovers_from_few_files_and_leaves_no_trash() {
-    let Some(world) = World::mountable("drive::volume") else { return };
-    let Some(drive) = FakeDrive::start(&world, "drive::volume") else { return };
+    let world = World::mountable();
+    let drive = FakeDrive::start(&world);
     let url = drive.url("Backups/cairn");
     let volume = world.volume_on(std::slice::from_ref(&url), &format!("{POLICY},wait_on=fsync"));
     let mount = assert_recovery(&volume, &[&url]);
@@ -92,8 +92,8 @@ fn volume_recovers_from_few_files_and_leaves_no_trash() {
 
 #[test]
 fn journal_is_paced_while_another_backend_serves_the_syncs() {
-    let Some(world) = World::mountable("drive::paced") else { return };
-    let Some(drive) = FakeDrive::start(&world, "drive::paced") else { return };
+    let world = World::mountable();
+    let drive = FakeDrive::start(&world);
     let urls = [world.backend_url("near"), drive.url("p")];
     let volume = world.volume_on(&urls, "min=2,target=3,level=QUORUM");
     let mount = volume.mount();
@@ -112,7 +112,7 @@ fn journal_is_paced_while_another_backend_serves_the_syncs() {
 #[test]
 fn duplicate_names_are_merged() {
     let world = World::new();
-    let Some(drive) = FakeDrive::start(&world, "drive::duplicates") else { return };
+    let drive = FakeDrive::start(&world);
     let (bridge, backend) = (Bridge::start(2).unwrap(), created(&drive.url("p")));
     let blocks = [block(1, 100), block(2, 100)];
     wait(&bridge, backend.put_many(&blocks)).unwrap();
@@ -137,7 +137,7 @@ fn duplicate_names_are_merged() {
 #[test]
 fn daily_limit_pauses_uploads_but_not_reads() {
     let world = World::new();
-    let Some(drive) = FakeDrive::start(&world, "drive::limits") else { return };
+    let drive = FakeDrive::start(&world);
     let (bridge, backend) = (Bridge::start(2).unwrap(), created(&drive.url("p")));
     let stored = block(1, 100);
     wait(&bridge, backend.put(&stored)).unwrap();
@@ -158,7 +158,7 @@ fn daily_limit_pauses_uploads_but_not_reads() {
 #[test]
 fn login_guides_the_user_and_stores_a_private_token() {
     let world = World::new();
-    let Some(drive) = FakeDrive::start(&world, "drive::login") else { return };
+    let drive = FakeDrive::start(&world);
     let url = format!("gdrive://cairn?account=work&program={}", drive.program);
     let cairn = |words: &[&str]| {
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
@@ -176,7 +176,7 @@ fn login_guides_the_user_and_stores_a_private_token() {
     let mut login = cairn(&["login", &url, "--client", "client.json"]);
     let mut login = login.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(login.stderr.take().unwrap()).lines().map(Result::unwrap);
-    // The port is fixed in rclone, so `isolated` in scripts/setup reserves it.
+    // The port is fixed in rclone, so scripts/lib/namespace reserves it.
     let mut printed = Vec::new();
     let link = lines.find_map(|line| {
         printed.push(line.clone());

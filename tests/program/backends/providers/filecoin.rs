@@ -28,8 +28,8 @@ struct FakeProvider<'w> {
 }
 
 impl<'w> FakeProvider<'w> {
-    fn start(world: &'w World, test: &str) -> Option<Self> {
-        let client = installed(test, "npm/node_modules/@filoz/synapse-core")?;
+    fn start(world: &'w World) -> Self {
+        let client = installed("npm/node_modules/@filoz/synapse-core");
         // Node looks for packages beside a script.
         std::os::unix::fs::symlink(client.join("../.."), world.path("node_modules")).unwrap();
         for script in ["pdp.mjs", "pdp_client.mjs"] {
@@ -38,7 +38,7 @@ impl<'w> FakeProvider<'w> {
         for key in 1..=3 {
             write_private(&world.path(&format!("key{key}")), &format!("0x{key:064x}\n"), 0o600);
         }
-        Some(Self { world, fake: Fake::start(world.command("node").arg("pdp.mjs")) })
+        Self { world, fake: Fake::start(world.command("node").arg("pdp.mjs")) }
     }
 
     /// Returns a URL without a key.
@@ -61,7 +61,7 @@ impl<'w> FakeProvider<'w> {
 #[test]
 fn makers_client_accepts_the_fake() {
     let world = World::new();
-    let Some(provider) = FakeProvider::start(&world, "filecoin::client") else { return };
+    let provider = FakeProvider::start(&world);
     let said = world.run_ok("node", &["pdp_client.mjs", &provider.fake.port().to_string()]);
     assert_eq!(said, "the client accepts the fake\n");
 }
@@ -69,7 +69,7 @@ fn makers_client_accepts_the_fake() {
 #[test]
 fn fake_provider_passes_conformance_on_bad_network() {
     let world = World::new();
-    let Some(provider) = FakeProvider::start(&world, "filecoin::network") else { return };
+    let provider = FakeProvider::start(&world);
     let proxy = Proxy::irregular(provider.fake.port());
     assert_conformance(|folder| {
         open_with_retries(&spec(&provider.url_with(proxy.port(), folder, "key2")))
@@ -79,8 +79,8 @@ fn fake_provider_passes_conformance_on_bad_network() {
 
 #[test]
 fn public_volume_recovers_without_a_key() {
-    let Some(world) = World::mountable("filecoin::public") else { return };
-    let Some(provider) = FakeProvider::start(&world, "filecoin::public") else { return };
+    let world = World::mountable();
+    let provider = FakeProvider::start(&world);
     let url = provider.url("photos");
     let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
     let mount = assert_recovery(&volume, &[&url]);
@@ -96,8 +96,8 @@ fn public_volume_recovers_without_a_key() {
 
 #[test]
 fn encrypted_volume_recovers() {
-    let Some(world) = World::mountable("filecoin::encrypted") else { return };
-    let Some(provider) = FakeProvider::start(&world, "filecoin::encrypted") else { return };
+    let world = World::mountable();
+    let provider = FakeProvider::start(&world);
     let url = provider.url("photos");
     let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
     assert_recovery(&volume, &[&url, "--identity", IDENTITY]).umount().ok();
@@ -106,7 +106,7 @@ fn encrypted_volume_recovers() {
 #[test]
 fn piece_counts_only_once_it_is_confirmed() {
     let world = World::new();
-    let Some(provider) = FakeProvider::start(&world, "filecoin::pending") else { return };
+    let provider = FakeProvider::start(&world);
     let (bridge, url) = (Bridge::start(2).unwrap(), provider.url("p"));
     let (backend, stored) = (created(&url), block(1, 300_000));
     wait(&bridge, backend.put(&block(0, 1))).unwrap();
@@ -139,7 +139,7 @@ fn piece_counts_only_once_it_is_confirmed() {
 #[test]
 fn writes_that_queue_behind_a_transaction_do_not_time_out() {
     let world = World::new();
-    let Some(provider) = FakeProvider::start(&world, "filecoin::queued") else { return };
+    let provider = FakeProvider::start(&world);
     let url = provider.url("p");
     let timed = wrap::standard(created(&url), Duration::from_secs(1), &spec(&url).settings());
     provider.fake.set(json!({ "confirmationMs": 8000 }));
@@ -153,8 +153,8 @@ fn writes_that_queue_behind_a_transaction_do_not_time_out() {
 
 #[test]
 fn fsync_does_not_wait_for_the_chain_if_other_copies_meet_the_level() {
-    let Some(world) = World::mountable("filecoin::fsync") else { return };
-    let Some(provider) = FakeProvider::start(&world, "filecoin::fsync") else { return };
+    let world = World::mountable();
+    let provider = FakeProvider::start(&world);
     let urls = [world.backend_url("near"), provider.url("fil")];
     let volume = world.volume_on(&urls, "min=2,target=3,level=QUORUM,on_degraded=fail");
     let mount = volume.mount();
@@ -170,7 +170,7 @@ fn fsync_does_not_wait_for_the_chain_if_other_copies_meet_the_level() {
 #[test]
 fn concurrent_writes_share_transactions_once_the_provider_knows_the_data_set() {
     let world = World::new();
-    let Some(provider) = FakeProvider::start(&world, "filecoin::batches") else { return };
+    let provider = FakeProvider::start(&world);
     provider.fake.set(json!({ "registrationMs": 1500 }));
     let (bridge, backend) = (Bridge::start(2).unwrap(), created(&provider.url("p")));
     let transactions = || provider.fake.set(json!({}))["transactions"].as_u64().unwrap();
@@ -186,8 +186,8 @@ fn concurrent_writes_share_transactions_once_the_provider_knows_the_data_set() {
 
 #[test]
 fn long_gather_defers_checkpoints_until_one_is_needed() {
-    let Some(world) = World::mountable("filecoin::gather") else { return };
-    let Some(provider) = FakeProvider::start(&world, "filecoin::gather") else { return };
+    let world = World::mountable();
+    let provider = FakeProvider::start(&world);
     let volume = world.volume(&["near"], "min=2,target=3,level=QUORUM");
     volume.set(&["checkpoint.delta_interval_s=1"]);
     let mount = volume.mount();
@@ -214,8 +214,8 @@ fn long_gather_defers_checkpoints_until_one_is_needed() {
 
 #[test]
 fn recovery_fails_if_the_provider_hides_the_newest_pieces() {
-    let Some(world) = World::mountable("filecoin::hidden") else { return };
-    let Some(provider) = FakeProvider::start(&world, "filecoin::hidden") else { return };
+    let world = World::mountable();
+    let provider = FakeProvider::start(&world);
     let url = provider.url("photos");
     let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
     let mount = volume.mount();
@@ -230,8 +230,8 @@ fn recovery_fails_if_the_provider_hides_the_newest_pieces() {
 
 #[test]
 fn alarms_warn_of_funds_proofs_and_the_key() {
-    let Some(world) = World::mountable("filecoin::alarms") else { return };
-    let Some(provider) = FakeProvider::start(&world, "filecoin::alarms") else { return };
+    let world = World::mountable();
+    let provider = FakeProvider::start(&world);
     let volume = world.volume_on(&[provider.url("fil")], POLICY);
     volume.probe_often();
     let mount = volume.mount();
@@ -264,7 +264,7 @@ fn silent_server_does_not_use_up_the_time_allowed_for_the_chain() {
 #[test]
 fn mistakes_get_a_hint() {
     let world = World::new();
-    let Some(provider) = FakeProvider::start(&world, "filecoin::mistakes") else { return };
+    let provider = FakeProvider::start(&world);
     let test = |url: &str| world.cairn(&["backend", "test", "--make", url]);
     let port = provider.fake.port();
     test(&FakeProvider::read_url(port, "p")).fails(1, &["set auth="]);

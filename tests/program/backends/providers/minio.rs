@@ -26,12 +26,12 @@ fn elements<'x>(xml: &'x str, name: &str) -> Vec<&'x str> {
 
 impl<'w> Minio<'w> {
     /// Starts the server with the buckets `locked` and `plain`.
-    fn start(world: &'w World, test: &str) -> Option<Self> {
-        let server = S3Server::start_with(world, S3Implementation::Minio, test, None)?;
+    fn start(world: &'w World) -> Self {
+        let server = S3Server::start_with(world, S3Implementation::Minio, None);
         let minio = Self { world, server };
         minio.request("PUT", "plain", &[]);
         minio.request("PUT", "locked", &["-H", "x-amz-bucket-object-lock-enabled: true"]);
-        Some(minio)
+        minio
     }
 
     /// Sends a request with the volume's own keys, and returns the whole response.
@@ -89,8 +89,8 @@ impl<'w> Minio<'w> {
 #[test]
 fn volume_recovers_after_every_object_was_deleted() {
     for is_encrypted in [false, true] {
-        let Some(world) = World::mountable("minio::wipe") else { return };
-        let Some(minio) = Minio::start(&world, "minio::wipe") else { return };
+        let world = World::mountable();
+        let minio = Minio::start(&world);
         let urls = [minio.url("locked", "&lock=30d")];
         let volume = if is_encrypted {
             world.encrypted_volume(&urls, POLICY)
@@ -123,8 +123,8 @@ fn volume_recovers_after_every_object_was_deleted() {
 
 #[test]
 fn overwritten_objects_are_read_as_of_an_earlier_time() {
-    let Some(world) = World::mountable("minio::as_of") else { return };
-    let Some(minio) = Minio::start(&world, "minio::as_of") else { return };
+    let world = World::mountable();
+    let minio = Minio::start(&world);
     let url = minio.url("locked", "&lock=30d");
     let mount = world.volume_on(std::slice::from_ref(&url), POLICY).mount();
     write_files(&mount.at, 0..8);
@@ -143,8 +143,8 @@ fn overwritten_objects_are_read_as_of_an_earlier_time() {
 
 #[test]
 fn locks_are_set_on_old_objects_and_renewed() {
-    let Some(world) = World::mountable("minio::renewal") else { return };
-    let Some(minio) = Minio::start(&world, "minio::renewal") else { return };
+    let world = World::mountable();
+    let minio = Minio::start(&world);
     let volume = world.volume_on(&[minio.url("locked", "")], POLICY);
     volume.probe_often();
     let mount = volume.mount();
@@ -169,8 +169,8 @@ fn locks_are_set_on_old_objects_and_renewed() {
 
 #[test]
 fn every_part_of_a_backup_stays_locked() {
-    let Some(world) = World::mountable("minio::backup_locks") else { return };
-    let Some(minio) = Minio::start(&world, "minio::backup_locks") else { return };
+    let world = World::mountable();
+    let minio = Minio::start(&world);
     let proxy = Quirks::start(&world, minio.server.port(), "");
     let url = minio
         .url("locked", "")
@@ -224,8 +224,8 @@ fn every_part_of_a_backup_stays_locked() {
 
 #[test]
 fn versioned_bucket_is_reported() {
-    let Some(world) = World::mountable("minio::versions") else { return };
-    let Some(minio) = Minio::start(&world, "minio::versions") else { return };
+    let world = World::mountable();
+    let minio = Minio::start(&world);
     let warning = "the store keeps old versions";
     let warns = |bucket| {
         world
@@ -258,8 +258,8 @@ fn versioned_bucket_is_reported() {
 
 #[test]
 fn pruned_backups_stay_pruned_in_a_past_view() {
-    let Some(world) = World::mountable("minio::pruned") else { return };
-    let Some(minio) = Minio::start(&world, "minio::pruned") else { return };
+    let world = World::mountable();
+    let minio = Minio::start(&world);
     let mount = world.mount_new_volume(&[]);
     let url = minio.url("locked", "&lock=1d");
     for text in ["first", "second"] {

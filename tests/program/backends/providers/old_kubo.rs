@@ -5,8 +5,8 @@ use crate::support::{KuboDaemon, World};
 
 #[test]
 fn oldest_kubo_passes_conformance_and_recovers() {
-    let Some(world) = World::mountable("old_kubo") else { return };
-    let Some(kubo) = KuboDaemon::start_oldest(&world, "old_kubo") else { return };
+    let world = World::mountable();
+    let kubo = KuboDaemon::start_oldest(&world);
     assert!(kubo.ipfs(&["version"]).ok().stdout.contains("0.40."));
     assert_conformance(|folder| created(&kubo.url(folder)));
     let url = kubo.url("volume");

@@ -36,14 +36,14 @@ impl<'w> Quirks<'w> {
     }
 }
 
-fn s3(world: &World, test: &str) -> Option<S3Server> {
-    S3Server::start(world, test)
+fn s3(world: &World) -> S3Server {
+    S3Server::start(world)
 }
 
 #[test]
 fn backend_test_passes_in_spite_of_each_quirk() {
     let world = World::new();
-    let Some(server) = s3(&world, "quirks::backend_test") else { return };
+    let server = s3(&world);
     let proxy = Quirks::start(&world, server.port(), "");
     for (quirk, refusal, warns) in [
         ("ceph", " 412 imitated", false),
@@ -73,7 +73,7 @@ fn backend_test_passes_in_spite_of_each_quirk() {
 #[test]
 fn backend_test_finds_what_would_fail_later() {
     let world = World::new();
-    let Some(server) = s3(&world, "quirks::trials") else { return };
+    let server = s3(&world);
     let proxy = Quirks::start(&world, server.port(), "");
     let test = |quirk| {
         proxy.set(quirk);
@@ -87,15 +87,15 @@ fn backend_test_finds_what_would_fail_later() {
 #[test]
 fn azure_checks_uploads() {
     let world = World::new();
-    let Some(azure) = Cloud::start(&world, CloudKind::Azure, "quirks::azure_md5") else { return };
+    let azure = Cloud::start(&world, CloudKind::Azure);
     let run = world.cairn(&["backend", "test", "--make", &azure.url("a b/ä", "")]).ok();
     assert!(run.stdout.contains("wrong checksum") && !run.stderr.contains("checksum"), "{run:?}");
 }
 
 #[test]
 fn webdav_packs_fit_a_limit_of_16_mib() {
-    let Some(world) = World::mountable("quirks::limit") else { return };
-    let Some(server) = DavServer::start(&world, DavKind::Rclone, "quirks::limit") else { return };
+    let world = World::mountable();
+    let server = DavServer::start(&world, DavKind::Rclone);
     let proxy = Quirks::start(&world, server.port(), "16m");
     let url = server.url_by(proxy.fake.port(), "p", "");
     world.cairn(&["backend", "test", "--make", &url]).ok();
@@ -106,8 +106,8 @@ fn webdav_packs_fit_a_limit_of_16_mib() {
 
 #[test]
 fn gc_and_trim_that_keep_failing_raise_alarms() {
-    let Some(world) = World::mountable("quirks::deletes") else { return };
-    let Some(server) = s3(&world, "quirks::deletes") else { return };
+    let world = World::mountable();
+    let server = s3(&world);
     let proxy = Quirks::start(&world, server.port(), "");
     let volume = world.volume_on(&[server.url_by(proxy.fake.port(), "p", "&id=s3")], POLICY);
     volume.probe_often();
@@ -117,12 +117,12 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
     fs::remove_file(mount.path("f7")).unwrap();
     proxy.set("no-deletes");
     wait_until("GC is reported", || {
-        volume.cairn(&["gc", "--run", "--no-grace"]);
+        volume.cairn(&["gc", "--run", "--no-grace"]).may_fail();
         volume.alarm("s3/gc").is_some_and(|alarm| alarm.to_string().contains("AccessDenied"))
     });
     let change = || {
         write_files(&mount.at, 0..1);
-        volume.cairn(&["checkpoint", "--now"]);
+        volume.cairn(&["checkpoint", "--now"]).may_fail();
     };
     wait_until("the trim is reported", || {
         change();
@@ -131,7 +131,7 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
     proxy.set("");
     wait_until("both alarms have cleared", || {
         change();
-        volume.cairn(&["gc", "--run", "--no-grace"]);
+        volume.cairn(&["gc", "--run", "--no-grace"]).may_fail();
         volume.alarm("s3/gc").or(volume.alarm("s3/trim")).is_none()
     });
 }
@@ -139,7 +139,7 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
 #[test]
 fn ceph_passes_conformance_and_still_rejects_a_stale_writer() {
     let world = World::new();
-    let Some(server) = s3(&world, "quirks::ceph") else { return };
+    let server = s3(&world);
     let proxy = Quirks::start(&world, server.port(), "ceph");
     let url = |prefix: &str| server.url_by(proxy.fake.port(), prefix, "");
     assert_conformance(|prefix| created(&url(prefix)));
@@ -158,8 +158,8 @@ fn ceph_passes_conformance_and_still_rejects_a_stale_writer() {
 
 #[test]
 fn archived_objects_are_replaced_and_the_backend_stays_up() {
-    let Some(world) = World::mountable("quirks::archive") else { return };
-    let Some(server) = s3(&world, "quirks::archive") else { return };
+    let world = World::mountable();
+    let server = s3(&world);
     let proxy = Quirks::start(&world, server.port(), "");
     let url = server.url_by(proxy.fake.port(), "p", "&id=cold");
     let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
@@ -171,7 +171,7 @@ fn archived_objects_are_replaced_and_the_backend_stays_up() {
     volume.cairn(&["sync"]).ok();
     wait_until("all replicas are verified", || volume.is_settled());
     proxy.set("archive");
-    volume.cairn(&["backend", "recover", "cold", "--wait"]);
+    volume.cairn(&["backend", "recover", "cold", "--wait"]).may_fail();
     assert!(await_alarm(&volume, "cold/archived").contains("archive tier"));
     wait_until("the copies are replaced", || volume.copies_at("cold") == 9 && volume.is_settled());
     assert!(!volume.cairn(&["events"]).ok().stdout.contains("backend_down"));
@@ -185,8 +185,8 @@ fn archived_objects_are_replaced_and_the_backend_stays_up() {
 
 #[test]
 fn azure_directories_are_not_taken_for_names() {
-    let Some(world) = World::mountable("quirks::azure") else { return };
-    let Some(azure) = Cloud::start(&world, CloudKind::Azure, "quirks::azure") else { return };
+    let world = World::mountable();
+    let azure = Cloud::start(&world, CloudKind::Azure);
     let proxy = Quirks::start(&world, azure.port(), "directories");
     let url = azure.url_by(proxy.fake.port(), "p", "");
     assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
@@ -199,7 +199,7 @@ fn azure_directories_are_not_taken_for_names() {
 #[test]
 fn webdav_deletions_skip_the_trash() {
     let world = World::new();
-    let Some(server) = DavServer::start(&world, DavKind::Rclone, "quirks::trash") else { return };
+    let server = DavServer::start(&world, DavKind::Rclone);
     let proxy = Quirks::start(&world, server.port(), "");
     world.cairn(&["backend", "test", "--make", &server.url_by(proxy.fake.port(), "p", "")]).ok();
     let requests = proxy.requests();
@@ -210,7 +210,7 @@ fn webdav_deletions_skip_the_trash() {
 #[test]
 fn request_limit_counts_http_requests() {
     let world = World::new();
-    let Some(server) = s3(&world, "quirks::requests") else { return };
+    let server = s3(&world);
     let proxy = Proxy::counting(server.port());
     let url = server.url_by(proxy.port(), "p", "&requests=20&packs=0");
     let backend = wrap::standard(created(&url), Duration::from_secs(30), &spec(&url).settings());
@@ -225,7 +225,7 @@ fn request_limit_counts_http_requests() {
 #[test]
 fn prefix_may_have_spaces_and_symbols() {
     let world = World::new();
-    let Some(server) = s3(&world, "quirks::prefix") else { return };
+    let server = s3(&world);
     for (typed, stored) in
         [("Lab Data/cairn", "Lab Data/cairn"), ("a+b/%C3%A4 (1)&%25", "a+b/ä (1)&%")]
     {
@@ -237,7 +237,7 @@ fn prefix_may_have_spaces_and_symbols() {
 #[test]
 fn credential_process_supplies_the_keys() {
     let world = World::new();
-    let Some(server) = s3(&world, "quirks::process") else { return };
+    let server = s3(&world);
     let keys =
         format!(r#"{{"Version":1,"AccessKeyId":"cairn-test-key","SecretAccessKey":"{SECRET}"}}"#);
     write_private(&world.path("keys.sh"), &format!("#!/bin/sh\necho '{keys}'\n"), 0o700);
@@ -249,14 +249,14 @@ fn credential_process_supplies_the_keys() {
 
 #[test]
 fn sftp_server_without_fsync_needs_durable() {
-    let Some(rclone) = super::rclone::program("quirks::sftp") else { return };
+    let rclone = super::rclone::program();
     assert_sftp_needs_durable(&rclone);
     // The distribution's rclone may be one that ignores requests for hard links.
     assert_sftp_needs_durable(std::path::Path::new("rclone"));
 }
 
 fn assert_sftp_needs_durable(rclone: &std::path::Path) {
-    let Some(world) = World::mountable("quirks::sftp") else { return };
+    let world = World::mountable();
     for key in ["id", "host"] {
         world.run_ok("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", key]);
     }

@@ -17,8 +17,8 @@ use crate::support::{
     open_with_retries, wait_until, write_files,
 };
 
-pub(super) fn program(test: &str) -> Option<PathBuf> {
-    installed(test, "tools/rclone/bin/rclone")
+pub(super) fn program() -> PathBuf {
+    installed("tools/rclone/bin/rclone")
 }
 
 /// An rclone configuration with the one remote `far`.
@@ -28,34 +28,34 @@ struct Remote {
 }
 
 impl Remote {
-    fn new(world: &World, test: &str, section: &str, root: &str) -> Option<Self> {
-        let (program, config) = (program(test)?, world.text("rclone.conf"));
+    fn new(world: &World, section: &str, root: &str) -> Self {
+        let (program, config) = (program(), world.text("rclone.conf"));
         write_private(Path::new(&config), &format!("[far]\n{section}\n"), 0o600);
         let settings = format!("config={config}&program={}", program.display());
-        Some(Self { settings, root: root.to_owned() })
+        Self { settings, root: root.to_owned() }
     }
 
-    fn local(world: &World, test: &str) -> Option<Self> {
-        Self::new(world, test, "type = local", &world.text("far"))
+    fn local(world: &World) -> Self {
+        Self::new(world, "type = local", &world.text("far"))
     }
 
-    fn webdav(world: &World, test: &str, port: u16) -> Option<Self> {
+    fn webdav(world: &World, port: u16) -> Self {
         let user = fs::read_to_string(world.path("dav-secret")).unwrap();
         let user = user.split(':').nth(1).unwrap();
-        let password = world.run_ok(program(test)?.to_str()?, &["obscure", DAV_SECRET]);
+        let password = world.run_ok(program().to_str().unwrap(), &["obscure", DAV_SECRET]);
         let section = format!(
             "type = webdav\nurl = http://127.0.0.1:{port}\nuser = {user}\npass = {}\npacer_min_sleep = 1ms",
             password.trim()
         );
-        Self::new(world, test, &section, "top")
+        Self::new(world, &section, "top")
     }
 
-    fn s3(world: &World, test: &str, port: u16) -> Option<Self> {
+    fn s3(world: &World, port: u16) -> Self {
         let section = format!(
             "type = s3\nprovider = Other\nendpoint = http://127.0.0.1:{port}\nno_check_bucket = true\n\
              access_key_id = cairn-test-key\nsecret_access_key = {SECRET}"
         );
-        Self::new(world, test, &section, "bucket")
+        Self::new(world, &section, "bucket")
     }
 
     fn url(&self, folder: &str, more: &str) -> String {
@@ -75,9 +75,8 @@ fn servers(world: &World) -> Vec<(Pid, String)> {
 
 #[test]
 fn local_remote_passes_conformance_and_recovers() {
-    let test = "rclone::local";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(remote) = Remote::local(&world, test) else { return };
+    let world = World::mountable();
+    let remote = Remote::local(&world);
     assert_conformance(|folder| created(&remote.url(folder, "&durable=1")));
     let url = remote.url("Lab%20Data", "&durable=1");
     assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
@@ -88,20 +87,20 @@ fn local_remote_passes_conformance_and_recovers() {
 
 #[test]
 fn webdav_remote_passes_conformance_on_bad_network() {
-    let (world, test) = (World::new(), "rclone::webdav");
-    let Some(server) = DavServer::start(&world, DavKind::Apache, test) else { return };
+    let world = World::new();
+    let server = DavServer::start(&world, DavKind::Apache);
     let proxy = Proxy::start(server.port());
-    let Some(remote) = Remote::webdav(&world, test, proxy.port()) else { return };
+    let remote = Remote::webdav(&world, proxy.port());
     assert_conformance(|folder| open_with_retries(&spec(&remote.url(folder, "&durable=1"))));
     assert!(proxy.harmed() > 10, "too few faults injected: {}", proxy.harmed());
 }
 
 #[test]
 fn s3_remote_passes_conformance_on_bad_network() {
-    let (world, test) = (World::new(), "rclone::s3");
-    let Some(server) = S3Server::start(&world, test) else { return };
+    let world = World::new();
+    let server = S3Server::start(&world);
     let proxy = Proxy::start(server.port());
-    let Some(remote) = Remote::s3(&world, test, proxy.port()) else { return };
+    let remote = Remote::s3(&world, proxy.port());
     assert_conformance(|folder| open_with_retries(&spec(&remote.url(folder, ""))));
     assert!(proxy.harmed() > 10, "too few faults injected: {}", proxy.harmed());
 }
@@ -109,18 +108,17 @@ fn s3_remote_passes_conformance_on_bad_network() {
 #[test]
 fn transfers_outlast_the_call_deadline() {
     let world = World::new();
-    let Some(server) = S3Server::start(&world, "rclone::slow") else { return };
+    let server = S3Server::start(&world);
     let line = SlowLine::to(server.port());
-    let Some(remote) = Remote::s3(&world, "rclone::slow", line.port) else { return };
+    let remote = Remote::s3(&world, line.port);
     assert_block_crosses_the_line_once(&remote.url("p", ""), &line);
 }
 
 #[test]
 fn encrypted_volume_recovers_from_an_s3_remote() {
-    let test = "rclone::encrypted";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(server) = S3Server::start(&world, test) else { return };
-    let Some(remote) = Remote::s3(&world, test, server.port()) else { return };
+    let world = World::mountable();
+    let server = S3Server::start(&world);
+    let remote = Remote::s3(&world, server.port());
     let url = remote.url("p", "");
     let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
     assert_recovery(&volume, &[&url, "--identity", IDENTITY]).umount().ok();
@@ -128,9 +126,9 @@ fn encrypted_volume_recovers_from_an_s3_remote() {
 
 #[test]
 fn failing_remote_is_not_reported_as_empty() {
-    let (world, test) = (World::new(), "rclone::outage");
-    let Some(mut server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
-    let Some(remote) = Remote::webdav(&world, test, server.port()) else { return };
+    let world = World::new();
+    let mut server = DavServer::start(&world, DavKind::Rclone);
+    let remote = Remote::webdav(&world, server.port());
     let (bridge, backend) = (Bridge::start(2).unwrap(), created(&remote.url("p", "&durable=1")));
     let (stored, absent) = (block(1, 1000), block(2, 1000));
     wait(&bridge, backend.put(&stored)).unwrap();
@@ -151,8 +149,8 @@ fn failing_remote_is_not_reported_as_empty() {
 
 #[test]
 fn rclone_is_private_and_is_restarted() {
-    let (world, test) = (World::new(), "rclone::supervision");
-    let Some(remote) = Remote::local(&world, test) else { return };
+    let world = World::new();
+    let remote = Remote::local(&world);
     let (bridge, backend) = (Bridge::start(2).unwrap(), created(&remote.url("p", "&durable=1")));
     let (pid, line) = servers(&world).pop().unwrap();
     let socket = line.split(' ').find_map(|word| word.strip_prefix("unix://")).unwrap();
@@ -190,9 +188,8 @@ fn rclone_is_private_and_is_restarted() {
 
 #[test]
 fn copied_directory_backend_is_readable() {
-    let test = "rclone::copied";
-    let Some(world) = World::mountable(test) else { return };
-    let Some(remote) = Remote::local(&world, test) else { return };
+    let world = World::mountable();
+    let remote = Remote::local(&world);
     world.make_dir("far");
     let mount = world.volume(&["far/b"], POLICY).mount();
     write_files(&mount.at, 0..8);
@@ -208,8 +205,8 @@ fn copied_directory_backend_is_readable() {
 
 #[test]
 fn mistakes_get_a_hint() {
-    let (world, test) = (World::new(), "rclone::mistakes");
-    let Some(remote) = Remote::local(&world, test) else { return };
+    let world = World::new();
+    let remote = Remote::local(&world);
     let says =
         |url: &str, hint: &str| world.cairn(&["backend", "test", "--make", url]).fails(1, &[hint]);
     says(&remote.url("p", ""), "durable=1");

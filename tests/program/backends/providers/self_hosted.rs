@@ -131,14 +131,14 @@ impl Drop for Service<'_> {
 
 #[test]
 fn minio() {
-    let Some(world) = World::mountable("self_hosted::minio") else { return };
+    let world = World::mountable();
     assert!(!Service::start(&world, "s3").assert_whole_life().contains("flush"));
 }
 
 #[test]
 fn garage() {
-    let Some(world) = World::mountable("self_hosted::garage") else { return };
-    let Some(_) = installed("self_hosted::garage", "tools/garage/bin/garage") else { return };
+    let world = World::mountable();
+    let _ = installed("tools/garage/bin/garage");
     let service = Service::start(&world, "garage");
     assert!(service.assert_whole_life().contains("data_fsync"));
     let accepted = world.cairn(&["backend", "test", &(service.url("volume") + "&durable=1")]).ok();
@@ -147,8 +147,8 @@ fn garage() {
 
 #[test]
 fn rclone_serve_s3() {
-    let Some(world) = World::mountable("self_hosted::rclone") else { return };
-    let Some(_) = super::rclone::program("self_hosted::rclone") else { return };
+    let world = World::mountable();
+    let _ = super::rclone::program();
     let service = Service::start(&world, "rclone-s3");
     assert!(service.assert_whole_life().contains("does not flush"));
     service.assert_damage_in_transit_loses_nothing();
@@ -157,7 +157,7 @@ fn rclone_serve_s3() {
 #[test]
 #[ignore = "needs SeaweedFS; run by `scripts/soak long`"]
 fn seaweedfs() {
-    let Some(world) = World::mountable("self_hosted::seaweedfs") else { return };
+    let world = World::mountable();
     let service = Service::start(&world, "seaweedfs");
     assert!(service.assert_whole_life().contains("fs.configure"));
     service.assert_damage_in_transit_loses_nothing();
@@ -166,7 +166,7 @@ fn seaweedfs() {
 #[test]
 #[ignore = "needs nginx; run by `scripts/soak long`"]
 fn nginx() {
-    let Some(world) = World::mountable("self_hosted::nginx") else { return };
+    let world = World::mountable();
     let service = Service::start(&world, "nginx");
     service.assert_whole_life();
     let too_large = service.url("volume") + "&pack_size=9MiB";

@@ -90,7 +90,7 @@ fn new_volumes_keep_restore_points_and_old_ones_do_not() {
 
 #[test]
 fn deleted_tree_returns_after_gc_without_a_backend() {
-    let Some(world) = World::mountable("restore_points::deleted") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &[]);
     let mount = volume.mount();
     copy_sample(&world, &mount);
@@ -112,7 +112,7 @@ fn deleted_tree_returns_after_gc_without_a_backend() {
 
 #[test]
 fn restore_in_place_undoes_ransomware_and_can_be_undone() {
-    let Some(world) = World::mountable("restore_points::in_place") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let mount = volume.mount();
     copy_sample(&world, &mount);
@@ -156,7 +156,7 @@ fn restore_in_place_undoes_ransomware_and_can_be_undone() {
 
 #[test]
 fn versions_lists_each_state_once_and_times_select_them() {
-    let Some(world) = World::mountable("restore_points::versions") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let mount = volume.mount();
     for text in ["1", "22"] {
@@ -201,7 +201,7 @@ fn versions_lists_each_state_once_and_times_select_them() {
 
 #[test]
 fn recovery_goes_back_in_time_without_writing_to_the_backend() {
-    let Some(world) = World::mountable("restore_points::recover") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let mount = volume.mount();
     copy_sample(&world, &mount);
@@ -228,7 +228,7 @@ fn recovery_goes_back_in_time_without_writing_to_the_backend() {
 
 #[test]
 fn restore_reports_content_that_is_no_longer_stored() {
-    let Some(world) = World::mountable("restore_points::lost") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let mount = volume.mount();
     for name in ["lost", "kept"] {
@@ -249,7 +249,7 @@ fn restore_reports_content_that_is_no_longer_stored() {
 
 #[test]
 fn trash_restores_by_path_also_after_the_checkpoints_are_gone() {
-    let Some(world) = World::mountable("restore_points::trash") else { return };
+    let world = World::mountable();
     let volume = volume(&world, &["b"]);
     let mount = volume.mount();
     fs::create_dir_all(mount.path("thesis/drafts")).unwrap();
@@ -280,7 +280,7 @@ fn trash_restores_by_path_also_after_the_checkpoints_are_gone() {
 
 #[test]
 fn golden_restore_points_are_recovered() {
-    let Some(world) = World::mountable("restore_points::golden") else { return };
+    let world = World::mountable();
     let golden =
         concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/restore-points-1.tar.gz");
     world.run_ok("tar", &["-xzf", golden, "-C", &world.text("")]);

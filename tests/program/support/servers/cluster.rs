@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::run::run;
-use super::{KuboDaemon, World, free_port, skip, wait_until};
+use crate::support::run::run;
+use crate::support::{KuboDaemon, World, cannot_run, free_port, wait_until};
 
 /// An IPFS Cluster peer on loopback, with a dedicated Kubo daemon. It keeps its ports across
 /// restarts.
@@ -36,13 +36,12 @@ pub struct ClusterPeer<'w> {
 const SECRET: &str = "6a0c1f8b3e2d4c5a9788695a4b3c2d1e0f1e2d3c4b5a69788796a5b4c3d2e1f0";
 
 impl<'w> ClusterPeer<'w> {
-    /// Starts a cluster of `peers` peers and waits until all have joined. Returns `None` if IPFS
-    /// Cluster is not installed (a failure in CI).
-    pub fn start(world: &'w World, test: &str, peers: usize) -> Option<Vec<Self>> {
+    /// Starts a cluster of `peers` peers and waits until all have joined.
+    pub fn start(world: &'w World, peers: usize) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
         for number in 0..peers {
             let first = all.first().map(Self::address);
-            all.push(Self::one(world, test, &format!("peer{number}"), first, None)?);
+            all.push(Self::one(world, &format!("peer{number}"), first, None));
         }
         let port = all[0].port;
         wait_until("the peers report each other's ping and free space", || {
@@ -51,31 +50,28 @@ impl<'w> ClusterPeer<'w> {
                 status == 200 && body.as_array().is_some_and(|all| all.len() == peers)
             })
         });
-        Some(all)
+        all
     }
 
     /// Starts a single peer that requires `credentials`, given as `USER:PASSWORD`.
-    pub fn start_guarded(world: &'w World, test: &str, credentials: &str) -> Option<Self> {
-        Self::one(world, test, "guarded", None, Some(credentials.to_owned()))
+    pub fn start_guarded(world: &'w World, credentials: &str) -> Self {
+        Self::one(world, "guarded", None, Some(credentials.to_owned()))
     }
 
     fn one(
         world: &'w World,
-        test: &str,
         name: &str,
         first: Option<String>,
         credentials: Option<String>,
-    ) -> Option<Self> {
+    ) -> Self {
         if Command::new("ipfs-cluster-service").arg("version").output().is_err() {
-            skip(test, "ipfs-cluster-service is not in the PATH");
-            return None;
+            cannot_run("ipfs-cluster-service is not in the PATH");
         }
         // It always searches for a UPnP router, and no setting turns that off.
         if fs::read_to_string("/proc/net/route").unwrap().lines().count() > 1 {
-            skip(test, "IPFS Cluster runs only in the network namespace of scripts/test");
-            return None;
+            cannot_run("IPFS Cluster runs only in the network namespace of scripts/test");
         }
-        let kubo = KuboDaemon::start_as(world, test, &format!("{name}-kubo"), true)?;
+        let kubo = KuboDaemon::start_as(world, &format!("{name}-kubo"), true);
         let (port, proxy, service, swarm) = (free_port(), free_port(), free_port(), free_port());
         let name = name.to_owned();
         let mut peer = Self {
@@ -92,7 +88,7 @@ impl<'w> ClusterPeer<'w> {
         };
         peer.init();
         peer.up();
-        Some(peer)
+        peer
     }
 
     fn dir(&self) -> PathBuf {

@@ -12,7 +12,7 @@ use crate::support::{World, difference, make_tree, snapshot};
 
 #[test]
 fn export_with_metadata_round_trips() {
-    let Some(world) = World::mountable("export_import::with_metadata") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     make_tree(&mount.path("tree"));
@@ -44,7 +44,7 @@ fn export_with_metadata_round_trips() {
 
 #[test]
 fn import_is_visible_to_concurrent_observers() {
-    let Some(world) = World::mountable("export_import::watched") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     make_tree(&mount.path("tree"));
@@ -106,7 +106,7 @@ fn look_at_hidden(dir: &Path, seen: &mut BTreeSet<PathBuf>) {
 
 #[test]
 fn plain_export_has_directory_cid_as_only_root() {
-    let Some(world) = World::mountable("export_import::plain") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("d")).unwrap();
@@ -126,7 +126,7 @@ fn plain_export_has_directory_cid_as_only_root() {
 
 #[test]
 fn archives_go_through_pipes() {
-    let Some(world) = World::mountable("export_import::pipes") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), vec![3; 2_500_000]).unwrap();
@@ -147,7 +147,7 @@ fn archives_go_through_pipes() {
 
 #[test]
 fn corrupt_archives_report_location_and_roll_back() {
-    let Some(world) = World::mountable("export_import::damaged") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("d")).unwrap();
@@ -180,7 +180,7 @@ fn corrupt_archives_report_location_and_roll_back() {
 
 #[test]
 fn stdin_and_stdout_keep_file_offset() {
-    let Some(world) = World::mountable("export_import::keep_their_place") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"content of a file").unwrap();

@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::run::run;
 use super::s3::BUCKET;
-use super::{World, free_port, is_long_run, skip, wait_until};
+use crate::support::run::run;
+use crate::support::{World, cannot_run, free_port, is_long_run, wait_until};
 
 const ACCOUNT: &str = "cairntest";
 /// The account key, in base64. Tests search output for it to detect leaked secrets.
@@ -56,12 +56,11 @@ pub struct Cloud<'w> {
 }
 
 impl<'w> Cloud<'w> {
-    /// Starts the emulator, or returns `None` if it is not installed (a failure in CI).
-    pub fn start(world: &'w World, kind: Kind, test: &str) -> Option<Self> {
+    /// Starts the emulator.
+    pub fn start(world: &'w World, kind: Kind) -> Self {
         let program = Self::program(kind);
         if let Err(error) = Command::new(program).arg("--help").output() {
-            skip(test, &format!("{program} cannot be run: {error} (scripts/test installs it)"));
-            return None;
+            cannot_run(&format!("{program} cannot be run: {error} (scripts/setup installs it)"));
         }
         let port = free_port();
         let mut cloud = Self { world, kind, port, child: None };
@@ -78,7 +77,7 @@ impl<'w> Cloud<'w> {
             command.args(["-c", MAKE_CONTAINER, &endpoint, ACCOUNT, CLOUD_KEY, BUCKET]);
             run(command, Duration::from_mins(1)).ok();
         }
-        Some(cloud)
+        cloud
     }
 
     fn program(kind: Kind) -> &'static str {

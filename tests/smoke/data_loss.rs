@@ -6,9 +6,7 @@ use crate::support::World;
 
 #[test]
 fn full_recovery_from_one_backend() {
-    let Some(world) = World::mountable("data_loss::full_recovery_from_one_backend") else {
-        return;
-    };
+    let world = World::mountable();
     world.make_sample_tree(&world.path("tree"));
     let mount = world.mount_new_volume(&[]);
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
@@ -45,10 +43,7 @@ fn full_recovery_from_one_backend() {
 
 #[test]
 fn fsynced_file_survives_immediate_disk_loss() {
-    let Some(world) = World::mountable("data_loss::fsynced_file_survives_immediate_disk_loss")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::create_dir(mount.path("d")).unwrap();
     let file = fs::File::create(mount.path("d/precious")).unwrap();
@@ -58,24 +53,14 @@ fn fsynced_file_survives_immediate_disk_loss() {
     // Skip the unmount and checkpoint, so that recovery relies on fsync alone.
     mount.kill();
     fs::remove_dir_all(world.path("volume")).unwrap();
-    world.cairn_ok(&[
-        "recover",
-        "--from",
-        &world.backend_url("b"),
-        "--volume",
-        &world.text("again"),
-    ]);
-    let (mount, _) = world.folder("again").mount_apart(&[]);
+    let mount = world.recover_without(&["c"], "b", "again").mount_with(&["--read-only"]);
     assert_eq!(fs::read(mount.path("d/precious")).unwrap(), b"do not lose");
     mount.umount().ok();
 }
 
 #[test]
 fn offline_backend_blocks_nothing_and_catches_up() {
-    let Some(world) = World::mountable("data_loss::offline_backend_blocks_nothing_and_catches_up")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::write(mount.path("before"), b"1").unwrap();
     fs::rename(world.path("c"), world.path("c.away")).unwrap();
@@ -84,24 +69,14 @@ fn offline_backend_blocks_nothing_and_catches_up() {
     fs::rename(world.path("c.away"), world.path("c")).unwrap();
     world.cairn_ok(&["umount", mount.at.to_str().unwrap(), "--timeout", "60"]);
     mount.forget();
-    world.cairn_ok(&[
-        "recover",
-        "--from",
-        &world.backend_url("c"),
-        "--volume",
-        &world.text("again"),
-    ]);
-    let (mount, _) = world.folder("again").mount_apart(&[]);
+    let mount = world.recover_without(&["b"], "c", "again").mount_with(&["--read-only"]);
     assert_eq!(fs::read(mount.path("while")).unwrap(), b"2");
     mount.umount().ok();
 }
 
 #[test]
 fn corrupt_local_block_is_fetched_and_repaired() {
-    let Some(world) = World::mountable("data_loss::corrupt_local_block_is_fetched_and_repaired")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::write(mount.path("small"), b"unique small content").unwrap();
     world.cairn_ok(&["sync", mount.at.to_str().unwrap()]);

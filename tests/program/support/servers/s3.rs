@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::{PATIENCE, World, free_port, is_long_run, run, skip, wait_until};
+use crate::support::{PATIENCE, World, free_port, is_long_run, require_programs, run, wait_until};
 
 pub const BUCKET: &str = "bucket";
 const KEY: &str = "cairn-test-key";
@@ -58,16 +58,7 @@ impl S3Implementation {
     }
 
     fn is_on_path(self) -> bool {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path).any(|folder| folder.join(self.program()).is_file())
-    }
-
-    /// Returns whether the server is installed, and records the test as skipped if not.
-    pub fn is_installed(self, test: &str) -> bool {
-        if !self.is_on_path() {
-            skip(test, &format!("{} is not in the PATH (see scripts/setup)", self.program()));
-        }
-        self.is_on_path()
+        crate::support::is_on_path(self.program())
     }
 
     /// Makes `command`, which runs [`Self::program`], serve the buckets in the directory `data`.
@@ -122,21 +113,18 @@ pub struct S3Server {
 }
 
 impl S3Server {
-    /// Starts the primary server, or returns `None` if it is not installed (a failure in CI).
-    pub fn start(world: &World, test: &str) -> Option<Self> {
-        Self::start_with(world, S3Implementation::primary(), test, None)
+    /// Starts the primary server.
+    pub fn start(world: &World) -> Self {
+        Self::start_with(world, S3Implementation::primary(), None)
     }
 
     /// Like [`Self::start`]. `tls` has the certificate and the key for HTTPS.
     pub fn start_with(
         world: &World,
         software: S3Implementation,
-        test: &str,
         tls: Option<(PathBuf, PathBuf)>,
-    ) -> Option<Self> {
-        if !software.is_installed(test) {
-            return None;
-        }
+    ) -> Self {
+        require_programs(&[software.program()]);
         let dir = world.make_dir(software.program());
         fs::create_dir_all(dir.join("data").join(BUCKET)).unwrap();
         write_keys(&dir.join("keys"));
@@ -148,7 +136,7 @@ impl S3Server {
         let port = free_port();
         let mut store = Self { software, dir, port, child: None, is_tls: tls.is_some() };
         store.restart();
-        Some(store)
+        store
     }
 
     /// Restarts the server after [`Self::kill`], with the same data and address.

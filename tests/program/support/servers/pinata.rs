@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use reqwest::Url;
 use serde_json::{Value, json};
 
-use super::{KuboDaemon, World, http_client};
+use crate::support::{KuboDaemon, World, http_client};
 
 /// The account's token. Tests search output for it to detect leaked secrets.
 pub const JWT: &str = "fake-jwt-of-an-account";
@@ -79,9 +79,9 @@ pub struct FakePinata<'w> {
 }
 
 impl<'w> FakePinata<'w> {
-    /// Starts the server, or returns `None` if Kubo is not installed (a failure in CI).
-    pub fn start(world: &'w World, test: &str) -> Option<Self> {
-        let kubo = KuboDaemon::start(world, test)?;
+    /// Starts the server.
+    pub fn start(world: &'w World) -> Self {
+        let kubo = KuboDaemon::start(world);
         let account = Arc::new(Account {
             kubo: format!("http://127.0.0.1:{}/api/v0", kubo.port()),
             gateway: kubo.gateway(),
@@ -103,7 +103,7 @@ impl<'w> FakePinata<'w> {
         std::fs::write(&key, JWT).unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(&key, mode).unwrap();
-        Some(Self { kubo, port, account, _runtime: runtime })
+        Self { kubo, port, account, _runtime: runtime }
     }
 
     pub fn port(&self) -> u16 {

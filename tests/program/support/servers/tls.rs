@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use super::{World, free_port, skip, wait_until};
+use crate::support::{World, cannot_run, free_port, wait_until};
 
 /// A stunnel process that terminates TLS in front of a server, as a reverse proxy would.
 pub struct TlsFront {
@@ -14,9 +14,8 @@ pub struct TlsFront {
 }
 
 impl TlsFront {
-    /// Starts stunnel for the server on loopback port `server`, or returns `None` if it is not
-    /// installed (a failure in CI).
-    pub fn start(world: &World, test: &str, server: u16, cert: &Path, key: &Path) -> Option<Self> {
+    /// Starts stunnel for the server on loopback port `server`.
+    pub fn start(world: &World, server: u16, cert: &Path, key: &Path) -> Self {
         let port = free_port();
         let conf = world.path(&format!("stunnel-{port}.conf"));
         let (cert, key, log) = (cert.display(), key.display(), conf.with_extension("log"));
@@ -29,12 +28,11 @@ impl TlsFront {
         let mut command = world.command("stunnel");
         command.arg(&conf).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let Ok(child) = command.spawn() else {
-            skip(test, "stunnel is not in the PATH (apt-get install stunnel4)");
-            return None;
+            cannot_run("stunnel is not in the PATH (apt-get install stunnel4)");
         };
         let front = Self { port, child };
         wait_until("stunnel is up", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        Some(front)
+        front
     }
 
     pub fn port(&self) -> u16 {

@@ -15,7 +15,7 @@ fn local_state(path: &Path) -> String {
 
 #[test]
 fn an_open_log_survives_a_crash() {
-    let Some(world) = World::mountable("commit_interval::crash") else { return };
+    let world = World::mountable();
     // A close would wait for a commit, and each fork in this process closes a copy of the log.
     let volume = world.volume(&["b"], "min=1,target=2,max=2,wait_on=fsync");
     volume.set(&["commit.replicate_open_s=3600"]);
@@ -49,7 +49,7 @@ fn an_open_log_survives_a_crash() {
 
 #[test]
 fn an_open_log_reaches_the_backend() {
-    let Some(world) = World::mountable("commit_interval::replicated") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2,wait_on=fsync");
     volume.set(&["commit.interval_s=1", "commit.replicate_open_s=1"]);
     let mount = volume.mount();

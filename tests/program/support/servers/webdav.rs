@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use super::{World, free_port, skip, wait_until};
+use crate::support::{World, cannot_run, free_port, wait_until};
 
 const USER: &str = "cairn";
 /// The password. Tests search output for it to detect leaked secrets.
@@ -39,8 +39,8 @@ pub struct DavServer<'w> {
 }
 
 impl<'w> DavServer<'w> {
-    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
-    pub fn start(world: &'w World, kind: DavKind, test: &str) -> Option<Self> {
+    /// Starts the server.
+    pub fn start(world: &'w World, kind: DavKind) -> Self {
         let (program, package) = match kind {
             DavKind::Rclone => ("rclone", "/usr/bin/rclone"),
             DavKind::Apache => ("apache2", "/usr/lib/apache2/modules/mod_dav_fs.so"),
@@ -49,8 +49,7 @@ impl<'w> DavServer<'w> {
         let found = Command::new(program).arg("-h").output().map_err(|error| error.to_string());
         let found = found.and_then(|_| fs::metadata(package).map_err(|_| format!("no {package}")));
         if let Err(error) = found {
-            skip(test, &format!("{program} cannot be run: {error} (scripts/test installs it)"));
-            return None;
+            cannot_run(&format!("{program} cannot be run: {error} (scripts/setup installs it)"));
         }
         let port = free_port();
         let mut server = Self { world, kind, port, child: None };
@@ -59,7 +58,7 @@ impl<'w> DavServer<'w> {
         fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
         world.make_dir("dav");
         server.up();
-        Some(server)
+        server
     }
 
     /// Returns the server's data directory.

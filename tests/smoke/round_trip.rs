@@ -8,10 +8,7 @@ use crate::support::World;
 
 #[test]
 fn exports_round_trip_with_and_without_metadata() {
-    let Some(world) = World::mountable("round_trip::exports_round_trip_with_and_without_metadata")
-    else {
-        return;
-    };
+    let world = World::mountable();
     world.make_sample_tree(&world.path("tree"));
     let mount = world.mount_new_volume(&[]);
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
@@ -44,7 +41,7 @@ fn exports_round_trip_with_and_without_metadata() {
 
 #[test]
 fn archives_go_through_pipes() {
-    let Some(world) = World::mountable("round_trip::archives_go_through_pipes") else { return };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::write(mount.path("file"), vec![7u8; 2_000_000]).unwrap();
     let cairn = env!("CARGO_BIN_EXE_cairn");
@@ -69,10 +66,7 @@ fn archives_go_through_pipes() {
 
 #[test]
 fn a_damaged_archive_leaves_nothing_behind() {
-    let Some(world) = World::mountable("round_trip::a_damaged_archive_leaves_nothing_behind")
-    else {
-        return;
-    };
+    let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     fs::write(mount.path("file"), vec![7u8; 2_000_000]).unwrap();
     let archive = world.text("a.car");

@@ -14,7 +14,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
 
 #[test]
 fn all_file_types_survive_remount_and_disk_loss() {
-    let Some(world) = World::mountable("recovery::a_tree") else { return };
+    let world = World::mountable();
     make_tree(&world.path("source"));
     let original = snapshot(&world.path("source"));
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
@@ -47,7 +47,7 @@ fn all_file_types_survive_remount_and_disk_loss() {
 
 #[test]
 fn fsynced_data_reaches_backend_without_unmount() {
-    let Some(world) = World::mountable("recovery::fsync") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
     let file = fs::File::create(mount.path("precious")).unwrap();
@@ -63,7 +63,7 @@ fn fsynced_data_reaches_backend_without_unmount() {
 
 #[test]
 fn recovered_volume_is_recoverable_and_writes_new_base() {
-    let Some(world) = World::mountable("recovery::again") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"twice").unwrap();
@@ -105,7 +105,7 @@ fn recovery_refuses_bad_target_or_backend() {
 
 #[test]
 fn moved_backend_is_recognized_by_id() {
-    let Some(world) = World::mountable("recovery::moved") else { return };
+    let world = World::mountable();
     let before = format!("{}&tier=disk", world.backend_url("b"));
     let volume = world.volume_on(&[before, world.backend_url("c")], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -141,7 +141,7 @@ fn moved_backend_is_recognized_by_id() {
 
 #[test]
 fn a_damaged_local_block_is_read_from_a_backend_and_repaired() {
-    let Some(world) = World::mountable("recovery::damaged_block") else { return };
+    let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     let data: Vec<u8> =
@@ -166,7 +166,7 @@ fn a_damaged_local_block_is_read_from_a_backend_and_repaired() {
 
 #[test]
 fn other_programs_can_read_parquet_tables() {
-    let Some(world) = World::mountable("recovery::parquet") else { return };
+    let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::write(mount.path("file"), b"x").unwrap();

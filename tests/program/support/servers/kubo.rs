@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::run::{Run, run};
-use super::{World, free_port, skip, wait_until};
+use crate::support::run::{Run, run};
+use crate::support::{World, cannot_run, free_port, wait_until};
 
 /// A Kubo daemon on loopback with its own repository, offline by default. It keeps its ports across
 /// restarts.
@@ -22,24 +22,23 @@ pub struct KuboDaemon<'w> {
 }
 
 impl<'w> KuboDaemon<'w> {
-    /// Starts an offline daemon, or returns `None` if Kubo is not installed (a failure in CI).
-    pub fn start(world: &'w World, test: &str) -> Option<Self> {
-        Self::start_as(world, test, "kubo-daemon", false)
+    /// Starts an offline daemon.
+    pub fn start(world: &'w World) -> Self {
+        Self::start_as(world, "kubo-daemon", false)
     }
 
     /// Like [`Self::start`], with the repository in the directory `name`.
-    pub fn start_as(world: &'w World, test: &str, name: &str, online: bool) -> Option<Self> {
+    pub fn start_as(world: &'w World, name: &str, online: bool) -> Self {
         if Command::new("ipfs").arg("version").output().is_err() {
-            skip(test, "ipfs (Kubo) is not in the PATH");
-            return None;
+            cannot_run("ipfs (Kubo) is not in the PATH");
         }
-        Some(Self::start_program(world, "ipfs".into(), name, online))
+        Self::start_program(world, "ipfs".into(), name, online)
     }
 
     /// Like [`Self::start`], with the oldest supported version.
-    pub fn start_oldest(world: &'w World, test: &str) -> Option<Self> {
-        let program = super::installed(test, "tools/old-kubo/bin/ipfs")?;
-        Some(Self::start_program(world, program.to_str()?.into(), "kubo-daemon", false))
+    pub fn start_oldest(world: &'w World) -> Self {
+        let program = crate::support::installed("tools/old-kubo/bin/ipfs");
+        Self::start_program(world, program.to_str().unwrap().into(), "kubo-daemon", false)
     }
 
     fn start_program(world: &'w World, program: String, name: &str, online: bool) -> Self {
@@ -66,6 +65,7 @@ impl<'w> KuboDaemon<'w> {
     }
 
     /// Runs `ipfs WORDS` on this repository, through the daemon if it is running.
+    #[must_use = "check the exit code"]
     pub fn ipfs(&self, words: &[&str]) -> Run {
         let mut command = self.world.command(&self.program);
         command.env("IPFS_PATH", &self.repo).args(words);

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::run::run;
-use super::{World, free_port, skip, wait_until};
+use crate::support::run::run;
+use crate::support::{World, cannot_run, free_port, wait_until};
 
 const SSHD: &str = "/usr/sbin/sshd";
 
@@ -22,18 +22,17 @@ pub struct Sshd<'w> {
 }
 
 impl<'w> Sshd<'w> {
-    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
-    pub fn start(world: &'w World, test: &str) -> Option<Self> {
+    /// Starts the server.
+    pub fn start(world: &'w World) -> Self {
         // An external subsystem is started through the user's shell. Its startup files can take
         // seconds, or wait for a lock that a killed session left behind.
-        Self::start_with(world, test, "sftp internal-sftp")
+        Self::start_with(world, "sftp internal-sftp")
     }
 
     /// Like [`Self::start`], with a custom subsystem.
-    pub fn start_with(world: &'w World, test: &str, subsystem: &str) -> Option<Self> {
+    pub fn start_with(world: &'w World, subsystem: &str) -> Self {
         if !PathBuf::from(SSHD).exists() {
-            skip(test, &format!("there is no {SSHD} (scripts/test installs it)"));
-            return None;
+            cannot_run(&format!("there is no {SSHD} (scripts/setup installs it)"));
         }
         let port = free_port();
         for name in ["host", "key", "stranger"] {
@@ -53,7 +52,7 @@ impl<'w> Sshd<'w> {
         }
         let mut server = Self { world, port, subsystem: subsystem.to_owned(), child: None };
         server.up();
-        Some(server)
+        server
     }
 
     /// Starts the process and waits until it accepts connections.
@@ -84,7 +83,7 @@ impl<'w> Sshd<'w> {
         // Each session is a child process.
         let mut command = Command::new("pkill");
         command.args(["-KILL", "-P", &child.id().to_string()]);
-        run(command, Duration::from_mins(1));
+        run(command, Duration::from_mins(1)).may_fail();
         child.kill().unwrap();
         child.wait().unwrap();
     }
