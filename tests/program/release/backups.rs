@@ -1,18 +1,19 @@
-//! Tests of the backup targets that release 00105881 wrote.
+//! Tests of the backup targets that releases 00105881 and 95125673 wrote.
 //!
 //! Each has two backups of the tree: one with gzip that has `draft`, and an incremental one with
 //! zstd that lacks it.
 
 use std::fs;
+use std::path::Path;
 
 use super::stored::{assert_attributes, assert_contents};
-use super::{SECOND, world_of_root};
+use super::{Release, SECOND, SINCE_SECOND, THIRD, names_in, world_of_root};
 use crate::support::IDENTITY;
 
 /// Restores both backups of a target, and adds a third to it.
-fn check_target(scheme: &str, name: &str, keys: &[&str]) {
+fn check_target(release: &Release, scheme: &str, name: &str, keys: &[&str]) {
     let world = world_of_root();
-    SECOND.extract(&world, "backups");
+    release.extract(&world, "backups");
     let target = format!("{scheme}{}", world.text(name));
     let backup = |words: &[&str]| {
         world.cairn(&[&["--json", "backup"], words, &["--from", &target], keys].concat()).ok()
@@ -47,22 +48,69 @@ fn check_target(scheme: &str, name: &str, keys: &[&str]) {
 
 #[test]
 fn plain_target_restores_and_grows() {
-    check_target("", "backups-plain", &[]);
+    for release in SINCE_SECOND {
+        check_target(&release, "", "backups-plain", &[]);
+    }
 }
 
 #[test]
 fn target_with_an_age_key_restores_and_grows() {
-    check_target("", "backups-key", &["--identity", IDENTITY]);
+    for release in SINCE_SECOND {
+        check_target(&release, "", "backups-key", &["--identity", IDENTITY]);
+    }
 }
 
 #[test]
 fn target_with_a_passphrase_restores_and_grows() {
-    check_target("", "backups-passphrase", &["--passphrase-file", "passphrase.txt"]);
+    check_target(&SECOND, "", "backups-passphrase", &["--passphrase-file", "passphrase.txt"]);
 }
 
 #[test]
 fn encrypted_target_on_a_backend_restores_and_grows() {
-    check_target("car://", "backups-backend", &["--identity", IDENTITY]);
+    for release in SINCE_SECOND {
+        check_target(&release, "car://", "backups-backend", &["--identity", IDENTITY]);
+    }
+}
+
+/// Zeroes the start of a file, where every format has its header.
+fn destroy_header(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes.iter_mut().take(100).for_each(|byte| *byte = 0);
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn second_copies_replace_destroyed_first_ones() {
+    for (name, keys) in [
+        ("backups-plain", &[][..]),
+        ("backups-passphrase", &["--passphrase-file", "passphrase.txt"]),
+    ] {
+        let world = world_of_root();
+        THIRD.extract(&world, "backups");
+        let target = world.path(name);
+        for directory in ["config", "backups"].map(|name| target.join(name)) {
+            for object in names_in(&directory) {
+                assert!(target.join("spare").join(&object).exists(), "{object}");
+                destroy_header(&directory.join(object));
+            }
+        }
+
+        // Each of the two backups wrote its tree twice.
+        let parts = target.join("parts");
+        let (trees, data): (Vec<_>, Vec<_>) =
+            names_in(&parts).into_iter().partition(|part| part.contains("-tree"));
+        assert_eq!(trees.len(), 4);
+        trees.iter().step_by(2).for_each(|part| fs::write(parts.join(part), "destroyed").unwrap());
+        // The index of an encrypted part has a copy of its header.
+        if !keys.is_empty() {
+            data.iter().for_each(|part| destroy_header(&parts.join(part)));
+        }
+
+        world
+            .cairn_ok(&[&["backup", "restore", "--from", name, "--to", "restored"], keys].concat());
+        assert_contents(&world.path("restored"));
+        assert_attributes(&world.path("restored"));
+    }
 }
 
 #[test]

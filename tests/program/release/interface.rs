@@ -10,7 +10,7 @@ use cairnfs::backends::BackendSpec;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{FIRST, RELEASES, Release, SECOND};
+use super::{FIRST, RELEASES, Release, SINCE_SECOND};
 use crate::support::{HttpMount, Run, World, run, wait_until};
 
 /// Returns the third column of the rows of one kind, grouped by the second column.
@@ -100,7 +100,7 @@ fn config_keys_keep_their_defaults() {
 #[test]
 fn cargo_features_remain_and_disable_no_kind_of_the_first_release() {
     let manifest: toml::Table = include_str!("../../../Cargo.toml").parse().unwrap();
-    for feature in released(&[SECOND], "feature").keys() {
+    for feature in released(&SINCE_SECOND, "feature").keys() {
         assert!(manifest["features"].get(feature).is_some(), "{feature}");
     }
     // That release had no features, so `default-features = false` built all of its kinds.
@@ -126,15 +126,14 @@ fn version_names_the_commit() {
 
 #[test]
 fn json_keys_exit_codes_routes_and_metrics_remain() {
-    check_mounted(&FIRST);
-    check_mounted(&SECOND);
+    RELEASES.iter().for_each(check_mounted);
 }
 
 fn check_mounted(release: &Release) {
     let world = World::mountable();
     let only = std::slice::from_ref(release);
     let site = HttpMount::new(&release.unpack(&world, "unmounted"));
-    if release.commit == SECOND.commit {
+    if release.commit != FIRST.commit {
         release.extract(&world, "backups");
     }
     for (command, paths) in released(only, "json") {
@@ -165,7 +164,7 @@ fn check_mounted(release: &Release) {
         }
     }
 
-    for (route, names) in released(&[SECOND], "parameter") {
+    for (route, names) in released(&SINCE_SECOND, "parameter") {
         let (method, path) = route.split_once(' ').unwrap();
         let parameters = document["paths"][path][method]["parameters"].as_array().unwrap();
         for name in names {

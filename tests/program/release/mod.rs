@@ -4,11 +4,15 @@
 //! Each release produced its own fixtures in `tests/fixtures/golden/release-COMMIT`. They are never
 //! regenerated. `scripts/soak semver` compares the signatures of the Rust items.
 
+mod adoption;
 mod backups;
 mod interface;
 mod stored;
+mod structures;
+mod voting;
 
 use std::fs;
+use std::path::Path;
 
 use crate::support::{Volume, World};
 
@@ -40,6 +44,12 @@ mod programs {
             mod write_through_library;
         }
     }
+
+    /// Its examples equal those above.
+    #[path = "release-95125673"]
+    mod third {
+        mod public_paths;
+    }
 }
 
 /// A release, and what its fixtures hold.
@@ -66,7 +76,12 @@ const SECOND: Release = Release {
     backends: [("file", "directory"), ("file", "compressed"), ("file", "encrypted")],
 };
 
-const RELEASES: [Release; 2] = [FIRST, SECOND];
+/// The same history as [`SECOND`]. In the state `killed`, a file `open` also has journal patches.
+const THIRD: Release = Release { commit: "95125673", ..SECOND };
+
+const RELEASES: [Release; 3] = [FIRST, SECOND, THIRD];
+/// The releases that have journals, restore points, encryption and backups.
+const SINCE_SECOND: [Release; 2] = [SECOND, THIRD];
 
 impl Release {
     fn fixture(&self, name: &str) -> String {
@@ -75,22 +90,32 @@ impl Release {
     }
 
     fn extract(&self, world: &World, archive: &str) {
-        world.run_ok(
-            "tar",
-            &["--no-same-owner", "-xzf", &self.fixture(&format!("{archive}.tar.gz"))],
-        );
+        let path = self.fixture(&format!("{archive}.tar.gz"));
+        world.run_ok("tar", &["--no-same-owner", "--xattrs", "-xzf", &path]);
     }
 
     /// Unpacks `volume` in the state `unmounted` or `killed`, its backends, and `export.car`.
     fn unpack<'w>(&self, world: &'w World, state: &str) -> Volume<'w> {
         self.extract(world, state);
         world.run_ok("sh", &["-c", r#"gunzip <"$0" >export.car"#, &self.fixture("export.car.gz")]);
-        let volume = world.folder("volume");
-        let path = volume.dir.join("cairn.toml");
-        let settings = fs::read_to_string(&path).unwrap();
-        fs::write(&path, settings.replace("/srv/cairn/", &world.text(""))).unwrap();
-        volume
+        relocate(world, "volume/cairn.toml");
+        world.folder("volume")
     }
+}
+
+/// Points the paths in an extracted text file at the world's directory.
+fn relocate(world: &World, name: &str) {
+    let text = fs::read_to_string(world.path(name)).unwrap();
+    fs::write(world.path(name), text.replace("/srv/cairn/", &world.text(""))).unwrap();
+}
+
+/// Returns the sorted names in a directory.
+fn names_in(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).unwrap();
+    let mut names: Vec<String> =
+        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
 }
 
 /// Returns a world for a test that needs root, because root owns the fixtures and some of their

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use reqwest::Method;
 
-use super::{RELEASES, Release, SECOND, world_of_root};
+use super::{FIRST, RELEASES, Release, SECOND, SINCE_SECOND, world_of_root};
 use crate::support::{HttpMount, IDENTITY, Volume, World};
 
 /// Returns `pages` pages of 4 KiB, each filled with one byte value.
-fn pattern(pages: usize, seed: usize) -> Vec<u8> {
+pub fn pattern(pages: usize, seed: usize) -> Vec<u8> {
     (0..pages).flat_map(|page| [((page * 7 + seed) % 251) as u8; 4096]).collect()
 }
 
@@ -46,7 +46,7 @@ fn assert_whole(mountpoint: &Path) {
 }
 
 /// Asserts the changes that were synced just before the daemon was killed.
-fn assert_synced(mountpoint: &Path) {
+pub fn assert_synced(mountpoint: &Path) {
     assert_eq!(fs::read(mountpoint.join("synced-small")).unwrap(), b"synced\n");
     let large = [pattern(320, 2), b"appended\n".to_vec()].concat();
     assert!(fs::read(mountpoint.join("synced-large")).unwrap() == large);
@@ -54,7 +54,13 @@ fn assert_synced(mountpoint: &Path) {
 
 impl Release {
     /// Recovers the volume in `state` when only the backend `name` is left.
-    fn recover<'w>(&self, world: &'w World, state: &str, name: &str, more: &[&str]) -> Volume<'w> {
+    pub fn recover<'w>(
+        &self,
+        world: &'w World,
+        state: &str,
+        name: &str,
+        more: &[&str],
+    ) -> Volume<'w> {
         fs::remove_dir_all(self.unpack(world, state).dir).unwrap();
         let mut url = String::new();
         for (scheme, directory) in self.backends {
@@ -71,7 +77,7 @@ impl Release {
 }
 
 /// Returns the options that open the backend `name`.
-fn keys_of(name: &str) -> &'static [&'static str] {
+pub fn keys_of(name: &str) -> &'static [&'static str] {
     if name == "encrypted" { &["--identity", IDENTITY] } else { &[] }
 }
 
@@ -94,8 +100,8 @@ fn killed_volume_keeps_what_was_synced() {
     for release in RELEASES {
         let world = world_of_root();
         let volume = release.unpack(&world, "killed");
-        // The second release records its owner's host, which a mount here would ping for minutes.
-        let is_owned = release.commit == SECOND.commit;
+        // Later releases record the owner's host, which a mount here would ping for minutes.
+        let is_owned = release.commit != FIRST.commit;
         let mount = volume.mount_with(if is_owned { &["--take-over"] } else { &[] });
         assert_whole(&mount.at);
         assert_synced(&mount.at);
@@ -130,38 +136,44 @@ fn each_unsealed_journal_recovers_what_was_synced() {
 
 #[test]
 fn passphrase_and_recovery_key_open_the_encrypted_backend() {
-    for keys in [["--passphrase-file", "passphrase.txt"], ["--identity", "recovery-key.txt"]] {
-        let world = world_of_root();
-        let recovered = SECOND.recover(&world, "unmounted", "encrypted", &keys);
-        assert_whole(&recovered.mount_with(&["--read-only"]).at);
+    for release in SINCE_SECOND {
+        for keys in [["--passphrase-file", "passphrase.txt"], ["--identity", "recovery-key.txt"]] {
+            let world = world_of_root();
+            let recovered = release.recover(&world, "unmounted", "encrypted", &keys);
+            assert_whole(&recovered.mount_with(&["--read-only"]).at);
+        }
     }
 }
 
 #[test]
 fn backends_recover_each_restore_point() {
-    for (name, point, draft) in
-        [("compressed", "auto-1", "first\n"), ("encrypted", "auto-2", "second\n")]
-    {
-        let world = world_of_root();
-        let options = [keys_of(name), &["--at", point]].concat();
-        let recovered = SECOND.recover(&world, "unmounted", name, &options);
-        let mount = recovered.mount_with(&["--read-only"]);
-        assert_contents(&mount.at);
-        assert_attributes(&mount.at);
-        assert_eq!(fs::read_to_string(mount.path("draft")).unwrap(), draft);
+    for release in SINCE_SECOND {
+        for (name, point, draft) in
+            [("compressed", "auto-1", "first\n"), ("encrypted", "auto-2", "second\n")]
+        {
+            let world = world_of_root();
+            let options = [keys_of(name), &["--at", point]].concat();
+            let recovered = release.recover(&world, "unmounted", name, &options);
+            let mount = recovered.mount_with(&["--read-only"]);
+            assert_contents(&mount.at);
+            assert_attributes(&mount.at);
+            assert_eq!(fs::read_to_string(mount.path("draft")).unwrap(), draft);
+        }
     }
 }
 
 #[test]
 fn volume_keeps_its_held_restore_point_schedule_and_token() {
-    let world = world_of_root();
-    let volume = SECOND.unpack(&world, "unmounted");
-    let site = HttpMount::new(&volume);
-    world.cairn_ok(&["restore", "mnt/draft", "--at", "auto-1"]);
-    assert_eq!(fs::read_to_string(site.mount.path("draft")).unwrap(), "first\n");
-    let token = fs::read_to_string(world.path("token.txt")).unwrap();
-    let schedules = site.by(token.trim(), Method::GET, "/api/schedules", "");
-    assert!(schedules.status == 200 && schedules.body.contains("daily"), "{}", schedules.body);
+    for release in SINCE_SECOND {
+        let world = world_of_root();
+        let volume = release.unpack(&world, "unmounted");
+        let site = HttpMount::new(&volume);
+        world.cairn_ok(&["restore", "mnt/draft", "--at", "auto-1"]);
+        assert_eq!(fs::read_to_string(site.mount.path("draft")).unwrap(), "first\n");
+        let token = fs::read_to_string(world.path("token.txt")).unwrap();
+        let schedules = site.by(token.trim(), Method::GET, "/api/schedules", "");
+        assert!(schedules.status == 200 && schedules.body.contains("daily"), "{}", schedules.body);
+    }
 }
 
 #[test]

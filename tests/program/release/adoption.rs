@@ -1,0 +1,83 @@
+//! Tests of the adoptions of the folder `home` by release 95125673.
+//!
+//! In the fixture `adopted` it has finished. In `adopting` it was killed while it removed the
+//! originals: some are gone, and the others are in the work directory.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use super::stored::{assert_attributes, assert_contents};
+use super::{THIRD, names_in, relocate, world_of_root};
+use crate::support::{Volume, World, detach};
+
+const NAMES: [&str; 5] = ["empty", "folder", "large", "sparse", "symlink"];
+
+/// The folder's volume, which is unmounted on drop.
+struct Adoption<'w>(Volume<'w>);
+
+impl<'w> Adoption<'w> {
+    fn unpack(world: &'w World, fixture: &str) -> Self {
+        THIRD.extract(world, fixture);
+        relocate(world, "volume/cairn.toml");
+        Self(world.folder("volume"))
+    }
+
+    fn unfinished(world: &'w World) -> Self {
+        let adoption = Self::unpack(world, "adopting");
+        relocate(world, "volume/adopting");
+
+        assert!(world.path("volume/move.db").exists());
+        assert!(!world.path("home/large").exists());
+        // The notice, and four of the six originals.
+        assert_eq!(names_in(&world.path("home/CAIRN-MOVE-IN-PROGRESS")).len(), 5);
+        adoption
+    }
+
+    /// Runs a verb on the folder, which must then hold exactly the original tree.
+    fn run(&self, verb: &str, options: &[&str]) {
+        self.0.cairn(&[&[verb, "home"], options].concat()).ok();
+
+        let home = self.0.world.path("home");
+        assert_eq!(names_in(&home), NAMES);
+        assert_eq!(names_in(&home.join("folder")), ["link", "small"]);
+        assert_contents(&home);
+        assert_attributes(&home);
+
+        let device = |path| fs::metadata(path).unwrap().dev();
+        let is_plain = device(&home) == device(&self.0.dir);
+        assert_eq!(is_plain, verb == "leave");
+    }
+}
+
+impl Drop for Adoption<'_> {
+    fn drop(&mut self) {
+        drop(self.0.cairn(&["umount", "--force"]));
+        detach(&self.0.world.path("home"));
+    }
+}
+
+#[test]
+fn adopted_folder_mounts_and_leaves() {
+    let world = world_of_root();
+    let adoption = Adoption::unpack(&world, "adopted");
+    assert!(names_in(&world.path("home")).is_empty());
+
+    adoption.run("mount", &[]);
+    adoption.run("leave", &["--yes"]);
+}
+
+#[test]
+fn unfinished_adoption_resumes() {
+    let world = world_of_root();
+    let adoption = Adoption::unfinished(&world);
+    adoption.0.cairn(&["mount", "home"]).fails(2, &["has not finished"]);
+
+    adoption.run("adopt", &["--yes"]);
+    adoption.run("leave", &["--yes"]);
+}
+
+#[test]
+fn unfinished_adoption_is_undone() {
+    let world = world_of_root();
+    Adoption::unfinished(&world).run("leave", &["--yes"]);
+}
