@@ -195,6 +195,9 @@ pub fn fuzz_forwarding(input: &[u8]) {
 }
 
 #[cfg(test)]
+mod golden_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::vfs::forward::call::Data;

@@ -1,0 +1,252 @@
+//! Pins the encoding of every message, so that nodes of different releases understand each other.
+//!
+//! `forwarding-VERSION.tsv` has the name of each frame and its bytes in hexadecimal. Postcard encodes
+//! positions and no names, so fields of one type have different values here. A changed encoding
+//! needs a new `PROTOCOL_VERSION` and a new file.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cid::multibase::Base;
+use serde_json::json;
+
+use super::{FromLeader, Message, PROTOCOL_VERSION, ToLeader, decoder_of, encode};
+use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
+use crate::types::cid::of_raw;
+use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::vfs::caller::Caller;
+use crate::vfs::forward::call::{Answer, Call, Data, Edit, Fault, OpenTarget, Query};
+use crate::vfs::forward::lock_table::{Lock, LockMode};
+use crate::vfs::interface::{CacheTimes, Entry, Position, WriteMode};
+use crate::vfs::{DirEntry, HandleId, OpenOptions, SetAttr, StatFs};
+
+const CALL_ID: u64 = 300;
+const INO: Ino = Ino(2);
+const OTHER_INO: Ino = Ino(3);
+const HANDLE: HandleId = HandleId(4);
+const AT: Position = Position { ino: INO, handle: HANDLE, offset: 1 << 40 };
+const FLAGS: InodeFlags = InodeFlags { immutable: true, append_only: false };
+
+/// Encoded frames in hexadecimal, by name.
+#[derive(Default)]
+struct Frames(BTreeMap<String, String>);
+
+impl Frames {
+    /// Adds a message, which must also survive decoding.
+    fn add<T: Message>(&mut self, name: &str, message: T) {
+        let bytes = bytes_of(message);
+        let decoded: T = decoder_of(&bytes).take().unwrap().unwrap();
+        assert_eq!(bytes_of(decoded), bytes, "{name}");
+
+        let earlier = self.0.insert(name.to_owned(), Base::Base16Lower.encode(bytes));
+        assert_eq!(earlier, None, "{name}");
+    }
+
+    fn call(&mut self, name: &str, call: Call) {
+        self.add(&format!("call {name}"), ToLeader::Call(CALL_ID, Box::new(call)));
+    }
+
+    fn query(&mut self, name: &str, query: Query) {
+        self.call(name, Call::Query(query));
+    }
+
+    fn edit(&mut self, name: &str, edit: Edit) {
+        self.call(name, Call::Edit { ino: INO, edit, writer: Some(HANDLE) });
+    }
+
+    fn answer(&mut self, name: &str, answer: Answer) {
+        self.add(&format!("answer {name}"), FromLeader::Answer(CALL_ID, Ok(answer)));
+    }
+
+    fn fault(&mut self, name: &str, fault: Fault) {
+        self.add(&format!("fault {name}"), FromLeader::Answer(CALL_ID, Err(fault)));
+    }
+}
+
+fn bytes_of(message: impl Message) -> Vec<u8> {
+    let frame = encode(message).unwrap();
+    [frame.head, frame.payload].concat()
+}
+
+fn name() -> Name {
+    Name::new("name").unwrap()
+}
+
+fn time(seconds: i64) -> Timestamp {
+    Timestamp { seconds, nanoseconds: 999 }
+}
+
+fn caller() -> Caller {
+    let credentials = json!({ "groups": [7, 8], "keeps_privileges": true });
+    serde_json::from_value(json!({ "uid": 5, "gid": 6, "credentials": credentials })).unwrap()
+}
+
+fn lock(mode: LockMode) -> Lock {
+    Lock { ino: INO, owner: 5, is_flock: true, mode, first: 6, last: 7, pid: 8 }
+}
+
+fn node() -> NewNode {
+    NewNode {
+        kind: FileKind::Symlink,
+        mode: 0o640,
+        umask: Some(0o22),
+        uid: 5,
+        gid: 6,
+        rdev: 7,
+        target: "target".into(),
+        now: time(-8),
+    }
+}
+
+fn entry() -> Entry {
+    let record = InodeRecord {
+        kind: FileKind::File,
+        mode: 0o640,
+        uid: 5,
+        gid: 6,
+        rdev: 7,
+        nlink: 8,
+        size: 9,
+        atime: time(10),
+        mtime: time(11),
+        ctime: time(12),
+        btime: time(13),
+        content: Some(of_raw(b"content")),
+        profile: "profile".into(),
+        target: "target".into(),
+        parent: OTHER_INO,
+        has_xattrs: true,
+        policy: "policy".into(),
+        entries: 14,
+        next_cookie: 15,
+        version: 16,
+        holes: 17,
+        former: Some(of_raw(b"former")),
+    };
+    let times = CacheTimes { attributes: Duration::new(18, 19), entry: Duration::new(20, 21) };
+    Entry { ino: INO, record, times, prefers_large_io: false }
+}
+
+fn add_queries(frames: &mut Frames) {
+    frames.query("lookup", Query::Lookup { parent: INO, name: "name".into() });
+    frames.query("attributes", Query::Attributes(INO));
+    frames.query("flags", Query::Flags(INO));
+    frames.query("readlink", Query::ReadLink(INO));
+    frames.query("list", Query::List { ino: INO, cookie: 5 });
+    frames.query("statfs", Query::StatFs(INO));
+    frames.query("getxattr", Query::GetXattr { ino: INO, name: "name".into(), caller: caller() });
+    frames.query("listxattr", Query::ListXattrs(INO));
+    frames.query("read", Query::Read { at: AT, len: 4096, accepts_cid: true });
+    frames.query("seek", Query::Seek { from: AT, to_hole: true });
+    frames.query("test lock", Query::TestLock(lock(LockMode::Shared)));
+}
+
+fn add_edits(frames: &mut Frames) {
+    let attributes = SetAttr {
+        mode: Some(0o640),
+        uid: Some(5),
+        gid: Some(6),
+        size: Some(7),
+        handle: Some(HANDLE),
+        atime: Some(None),
+        mtime: Some(Some(time(8))),
+        no_privileges: true,
+    };
+    frames.edit("setattr", Edit::SetAttributes(attributes));
+    frames.edit("set flags", Edit::SetFlags { flags: FLAGS, caller: caller() });
+    frames.edit(
+        "setxattr",
+        Edit::SetXattr { name: "name".into(), value: "value".into(), flags: 2, caller: caller() },
+    );
+    frames.edit("removexattr", Edit::RemoveXattr("name".into()));
+    frames.edit("make", Edit::Make { name: name(), node: node() });
+    frames.edit("link", Edit::Link { source: OTHER_INO, name: name() });
+    frames.edit("unlink", Edit::Unlink(name()));
+    frames.edit("rmdir", Edit::RemoveDirectory(name()));
+
+    for (label, mode) in [
+        ("rename", RenameMode::Replace),
+        ("rename noreplace", RenameMode::NoReplace),
+        ("rename exchange", RenameMode::Exchange),
+        ("rename whiteout", RenameMode::Whiteout { uid: 5, gid: 6 }),
+    ] {
+        let old_name = Name::new("old").unwrap();
+        frames.edit(label, Edit::Rename { old_parent: OTHER_INO, old_name, name: name(), mode });
+    }
+}
+
+fn add_file_calls(frames: &mut Frames) {
+    let options = OpenOptions { write: true, truncate: true, append: false, no_access_time: false };
+    frames.call("open", Call::Open { id: HANDLE, target: OpenTarget::Existing(INO), options });
+
+    let options = OpenOptions { truncate: false, append: true, ..options };
+    let target =
+        OpenTarget::New { parent: INO, name: Some(name()), node: node(), is_exclusive: true };
+    frames.call("create", Call::Open { id: HANDLE, target, options });
+
+    let mode = WriteMode { is_mapped: true, revokes_privileges: false, appends: Some(true) };
+    frames.call("write", Call::Write { at: AT, data: Data::copy_of(b"data"), mode });
+
+    let to = Position { ino: OTHER_INO, ..AT };
+    frames.call("copy", Call::Copy { from: AT, to, len: 5, caller: caller() });
+    frames.call("allocate", Call::Allocate { at: AT, len: 5, mode: 3, caller: caller() });
+    frames.call("release", Call::Release(HANDLE));
+    frames.call("flush", Call::Flush(HANDLE));
+    frames.call("fsync", Call::Fsync(HANDLE));
+    frames.call("fsyncdir", Call::SyncDirectory(INO));
+    frames.call("set lock", Call::SetLock { lock: lock(LockMode::Exclusive), ticket: Some(9) });
+    frames.call("cancel lock", Call::CancelLock(9));
+    frames.call("may unlock", Call::MayUnlock(lock(LockMode::Unlocked)));
+}
+
+fn add_answers(frames: &mut Frames) {
+    frames.answer("done", Answer::Done);
+    frames.answer("entry", Answer::Entry(Box::new(entry())));
+    frames.answer("opened", Answer::Opened { entry: Box::new(entry()), is_append_only: true });
+    frames.answer("flags", Answer::Flags(FLAGS));
+    frames.answer("data", Answer::Data(Data::copy_of(b"data")));
+    frames.answer("sealed", Answer::Sealed { cid: of_raw(b"content"), size: 7 });
+    frames.answer("number", Answer::Number(u64::MAX));
+    frames.answer("names", Answer::Names(vec!["one".into(), "two".into()]));
+    frames.answer("synced", Answer::Synced(true));
+    frames.answer("locked", Answer::Locked { holds: true, order: 5 });
+    frames.answer("conflict", Answer::Conflict(Some(lock(LockMode::Shared))));
+
+    let kinds = [
+        FileKind::File,
+        FileKind::Directory,
+        FileKind::Symlink,
+        FileKind::Fifo,
+        FileKind::Socket,
+        FileKind::CharDevice,
+        FileKind::BlockDevice,
+    ];
+    let entries = kinds.map(|kind| DirEntry { name: "name".into(), ino: INO, kind, cookie: 16 });
+    frames.answer("listing", Answer::Listing(entries.into()));
+
+    let space = StatFs { capacity: 9, free: 8, available: 7, inodes: 6, free_inodes: 5 };
+    frames.answer("statfs", Answer::StatFs(space));
+
+    frames.fault("failed", Fault::Failed(28));
+    frames.fault("not run", Fault::NotRun);
+    frames.fault("unknown", Fault::Unknown);
+}
+
+#[test]
+fn frames_match_the_golden_file() {
+    let mut frames = Frames::default();
+    add_queries(&mut frames);
+    add_edits(&mut frames);
+    add_file_calls(&mut frames);
+    add_answers(&mut frames);
+    frames.add("cancel", ToLeader::Cancel(CALL_ID));
+    frames.add("drained", FromLeader::Drained);
+
+    let repository = env!("CARGO_MANIFEST_DIR");
+    let path = format!("{repository}/tests/fixtures/golden/forwarding-{PROTOCOL_VERSION}.tsv");
+    for line in std::fs::read_to_string(path).unwrap().lines() {
+        let (name, bytes) = line.split_once('\t').unwrap();
+        assert_eq!(frames.0.remove(name).as_deref(), Some(bytes), "{name}");
+    }
+    assert!(frames.0.is_empty(), "the golden file lacks {:#?}", frames.0);
+}
