@@ -438,7 +438,9 @@ fn newer_manifest_is_not_reported_as_corrupt() {
 
 #[test]
 fn format_doc_lists_every_column() {
-    let text = include_str!("../../docs/reference/formats.md");
+    // Read at run time, so that an edit of the page compiles nothing.
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/reference/formats.md");
+    let text = std::fs::read_to_string(page).unwrap();
     for table in Table::ALL {
         let begin = text.find(&format!("**{}** - ", table.name())).unwrap();
         let section = text[begin..].split("\n**").next().unwrap();
