@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Reads both releases' golden files with an aarch64 binary under qemu-user, and writes to their volumes.
+# Reads the first two releases' golden files with an aarch64 binary under qemu-user, and writes to their volumes.
 # usage: tests/install/arm64.sh AARCH64_BINARY   (as root)
 # shellcheck source=tests/install/sandbox.sh
 . "$(dirname "$0")/sandbox.sh"
