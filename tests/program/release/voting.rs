@@ -3,40 +3,13 @@
 //! The fixture has each node's volume directory and voting store, and nothing of etcd.
 
 use std::fs;
-use std::process::{Child, Stdio};
 
 use serde_json::Value;
 
 use super::stored::{assert_attributes, assert_contents, assert_synced};
 use super::{THIRD, names_in, world_of_root};
-use crate::support::{Mount, World, free_port, require_programs, wait_until};
-
-/// An empty etcd on loopback, which is killed on drop.
-struct Etcd(Child);
-
-impl Etcd {
-    fn start(world: &World, port: u16) -> Self {
-        require_programs(&["etcd", "etcdctl"]);
-        let client = format!("http://127.0.0.1:{port}");
-        let peer = format!("http://127.0.0.1:{}", free_port());
-        let mut command = world.command("etcd");
-        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(["--initial-cluster", &format!("default={peer}"), "--unsafe-no-fsync"]);
-        let etcd = Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-
-        wait_until("etcd is healthy", || {
-            world.run("etcdctl", &["--endpoints", &client, "endpoint", "health"]).code == 0
-        });
-        etcd
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
-    }
-}
+use crate::cluster::etcd::{Etcd, require_etcd};
+use crate::support::{Mount, World, wait_until};
 
 /// Returns the newest vote in the store of a node that is not running.
 fn vote_of(world: &World, node: &str) -> Value {
@@ -73,11 +46,12 @@ fn one_voting_store_recovers_the_volume() {
 
 #[test]
 fn two_of_the_stored_voters_elect_a_leader() {
+    require_etcd();
     let world = world_of_root();
     THIRD.extract(&world, "voting");
     let before = vote_of(&world, "b");
-    let port = free_port();
-    let _etcd = Etcd::start(&world, port);
+    let etcd = Etcd::start(&world, Default::default());
+    let port = etcd.port;
 
     let mounts = ["a", "b"].map(|node| {
         let url = format!("etcd://127.0.0.1:{port}/lab?node={node}&lease=60");
