@@ -7,6 +7,7 @@
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use super::base::BaseReader;
 use super::overlay::{Body, StagedLeaves, Staging};
 use super::page_map::{PAGE, PageMap};
+use crate::runtime::descriptor_share;
 use crate::store::disk::{Disk, DiskFile, FileStat, OpenMode};
 use crate::store::error::Result;
 use crate::store::layout::{self, SegmentKind};
@@ -21,6 +23,36 @@ use crate::types::SegmentId;
 
 /// Bytes copied at a time, and the unit of the bitmaps of saved pages.
 const COPY_BYTES: u64 = 1 << 20;
+
+/// The number of [`PinPermit`]s in this process.
+static PINNED_FILES: AtomicUsize = AtomicUsize::new(0);
+
+/// The right to keep a file without a name open, which the descriptor pool cannot close and reopen.
+/// Such files get at most half of the descriptors, so that a cut never makes a writer fail.
+#[derive(Debug)]
+struct PinPermit;
+
+impl PinPermit {
+    fn acquire() -> io::Result<Self> {
+        let limit = descriptor_share(2, usize::MAX);
+        let earlier = PINNED_FILES.fetch_add(1, Ordering::Relaxed);
+        // Dropping the permit undoes the count, also after a refusal.
+        let permit = Self;
+        if earlier >= limit {
+            return Err(io::Error::other(
+                "too many open files changed at once for the descriptor limit (ulimit -Hn)",
+            ));
+        }
+        Ok(permit)
+    }
+}
+
+impl Drop for PinPermit {
+    fn drop(&mut self) {
+        let earlier = PINNED_FILES.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(earlier > 0, "a permit was not counted");
+    }
+}
 
 /// A read-only [`Staging`] that later writes do not change.
 pub(crate) struct FrozenStaging(Staging);
@@ -80,6 +112,8 @@ struct SavedPages {
     file: Option<Arc<dyn DiskFile>>,
     /// Keeps the live file readable after its removal.
     pinned: Option<Arc<dyn DiskFile>>,
+    /// One each for `file` and `pinned`.
+    permits: Vec<PinPermit>,
     /// Set if a page could not be saved. The writer continues, and the reader fails.
     failure: Option<(io::ErrorKind, String)>,
 }
@@ -120,9 +154,11 @@ impl FrozenFile {
             if !is_saved {
                 let mut bytes = vec![0; ((stop - page) * PAGE) as usize];
                 read_padded(self.live.as_ref(), page * PAGE, &mut bytes)?;
-                let file = match saved.file.take() {
-                    Some(file) => file,
-                    None => self.create_unnamed()?,
+                let file = if let Some(file) = saved.file.take() {
+                    file
+                } else {
+                    saved.permits.push(PinPermit::acquire()?);
+                    self.create_unnamed()?
                 };
                 saved.file.insert(file).write_at(page * PAGE, &bytes)?;
                 saved.pages.set(page, stop);
@@ -259,7 +295,11 @@ impl FrozenReaders {
 
     /// Must be called before the file is removed.
     pub fn before_removal(&self) {
-        self.each(|reader, saved| reader.live.pin().map(|pinned| saved.pinned = pinned));
+        self.each(|reader, saved| {
+            saved.permits.push(PinPermit::acquire()?);
+            saved.pinned = reader.live.pin()?;
+            Ok(())
+        });
     }
 }
 
@@ -281,6 +321,7 @@ impl Staging {
                         pages,
                         file: None,
                         pinned: None,
+                        permits: Vec::new(),
                         failure: None,
                     }),
                 });

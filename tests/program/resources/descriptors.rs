@@ -98,3 +98,37 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
     }
     mount.umount().ok();
 }
+
+#[test]
+fn restore_point_leaves_descriptors_for_writers() {
+    const OPEN_FILES: usize = 400;
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    volume.set(&["mount.memory_file_bytes=4KiB"]);
+    let limited = ["--nofile=256:256", env!("CARGO_BIN_EXE_cairn")];
+    let mount_words = ["mount", "mnt", "--mkdir", "--volume", "volume"];
+    world.run_ok("prlimit", &[&limited[..], &mount_words].concat());
+    let mount = volume.mounted();
+
+    fs::write(mount.path("other"), "other").unwrap();
+    let mut files = Vec::new();
+    for number in 0..OPEN_FILES {
+        let file = File::create(mount.path(&number.to_string())).unwrap();
+        file.write_all_at(&[1; LEN], 0).unwrap();
+        files.push(file);
+    }
+
+    // The removal begins a point, for which each overwritten file must keep its earlier pages.
+    fs::remove_file(mount.path("other")).unwrap();
+    for (number, file) in files.iter().enumerate().rev() {
+        file.write_all_at(&bytes_of(number), 0).unwrap();
+    }
+    drop(files);
+    mount.umount().ok();
+
+    let mount = volume.mount();
+    for number in 0..OPEN_FILES {
+        assert!(fs::read(mount.path(&number.to_string())).unwrap() == bytes_of(number), "{number}");
+    }
+    volume.cairn(&["fsck", "--deep"]).ok();
+}
