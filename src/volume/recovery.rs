@@ -180,6 +180,13 @@ pub(crate) fn complete_folder(
     let sealed = volume.vfs.commit_all();
     // Other file data is downloaded later, by the mount.
     volume.replicator.stop();
+
+    // An automatic restore point references the content of an open file until the next sweep. If
+    // that content was never uploaded, it would count as a lost file. The mount sweeps again.
+    if let Err(error) = volume.namespace.versions.sweep_versions(SystemClock.now(), &|| false) {
+        tracing::warn!(%error, "cannot sweep the restore points");
+    }
+
     volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
     failpoint::reach("recover.replanned");
     // The recovery's own changes must not cause a conflict if the original volume advances.

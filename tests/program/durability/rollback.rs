@@ -289,3 +289,29 @@ fn read_only_mount_does_not_promise_uploads() {
     let status = drill.cairn(&["status"]).stdout;
     assert!(status.contains("it uploads nothing") && !status.contains("heal --wait"), "{status}");
 }
+
+#[test]
+fn unsent_version_in_a_restore_point_is_no_lost_file() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["queue", "pause"]).ok();
+
+    let draft = version(1);
+    let mut file = File::create(mount.path("draft")).unwrap();
+    file.write_all(&draft).unwrap();
+    wait_until("a point has the open file", || {
+        let mut points =
+            fs::read_dir(mount.path(".restore-points")).into_iter().flatten().flatten();
+        points.any(|point| fs::read(point.path().join("draft")).is_ok_and(|data| data == draft))
+    });
+    file.write_all(b"more").unwrap();
+    drop(file);
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    mount.kill();
+
+    let (recovered, _) = world.recover("b", "recovered");
+    recovered.cairn(&["fsck", "--deep"]).ok();
+}
