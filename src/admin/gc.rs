@@ -52,7 +52,7 @@ pub(crate) fn gc(
         space_reserve(volume.store.root()).release_if_full();
     }
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
-    // A point that is being created suspends the collection.
+    // A begun point is completed first, so that `--no-grace` removes it too.
     volume.vfs.restore_points.finish().map_err(failed)?;
     let keeper = RestorePointKeeper::new(volume);
     let removed_restore_points = if request.no_grace { keeper.remove_all()? } else { 0 };
@@ -112,18 +112,45 @@ fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
     if request.no_grace { 0 } else { volume.upkeep.read().replication.collect_grace_s }
 }
 
+/// Runs a local pass, and repeats it if a new restore point has suspended it. Keeping points out
+/// instead would leave the changes that are made during a long pass without one.
+fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<CollectReport> {
+    const ATTEMPTS: u32 = 8;
+    let newest_point = || volume.namespace.points.list().newest().map(|point| point.number);
+
+    let mut total: Option<CollectReport> = None;
+    for _ in 0..ATTEMPTS {
+        let point_before = newest_point();
+        volume.vfs.restore_points.finish().map_err(failed)?;
+        if let Some(pass) = collector.collect()? {
+            let sum = total.get_or_insert_default();
+            sum.blocks_removed += pass.blocks_removed;
+            sum.bytes_removed += pass.bytes_removed;
+            sum.segments_removed += pass.segments_removed;
+            sum.bytes_freed += pass.bytes_freed;
+            sum.bytes_moved += pass.bytes_moved;
+            sum.more = pass.more;
+            if !pass.more {
+                break;
+            }
+        }
+
+        volume.vfs.restore_points.finish().map_err(failed)?;
+        if newest_point() == point_before {
+            break;
+        }
+    }
+
+    total.ok_or_else(|| {
+        busy("an import or export is blocking garbage collection; try again when it finishes")
+    })
+}
+
 fn collect_local(volume: &Volume, run: bool) -> Result<GcPass> {
     let collector = Collector::new(volume, volume.shutdown.clone());
     let (blocks, bytes) = collector.survey()?;
-    let report = if run {
-        collector.collect()?.ok_or_else(|| {
-            let text =
-                "an import or export is blocking garbage collection; try again when it finishes";
-            busy(text)
-        })?
-    } else {
-        CollectReport::default()
-    };
+    let report =
+        if run { collect_between_points(volume, &collector)? } else { CollectReport::default() };
     let evicted = if run { crate::volume::workers::eviction::evict_now(volume)? } else { 0 };
     Ok(GcPass::Local(LocalGcPass {
         backend: "local".into(),

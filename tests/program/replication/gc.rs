@@ -37,6 +37,8 @@ fn settled(volume: &Volume<'_>) {
 fn removed_files_are_restorable_until_grace_period_ends() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
+    // Only the grace period is to keep the removed files.
+    volume.disable_burst_points();
     let mount = volume.mount();
     let (kept, gone, back) = (bytes(1, 3 << 20), bytes(2, 6 << 20), bytes(3, 2 << 20));
     for (name, data) in [("kept", &kept), ("gone", &gone), ("back", &back)] {
@@ -116,6 +118,8 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
     let world = World::mountable();
     let shared = format!("{}&collect=0", world.backend_url("shared"));
     let volume = world.volume_on(&[world.backend_url("b"), shared], "min=3,target=3,level=ALL");
+    // A point would upload the rest of the paused stream.
+    volume.disable_burst_points();
     let mount = volume.mount();
     let lying = |id: &str| lies_at(&world.path(id)) >> 20;
     // Write from another process, because every fork by another test would close the file.
@@ -153,6 +157,8 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
 fn automatic_gc_skips_shared_folder() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
+    // A point would keep the removed files for an hour.
+    volume.disable_burst_points();
     let settings = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&settings).unwrap();
     let text = text.replace("collect_interval_s = 86400", "collect_interval_s = 1");
@@ -200,4 +206,33 @@ fn overdue_collections_do_not_need_a_long_mount() {
     wait_until("the local store is collected", || {
         volume.cairn(&["stats"]).ok().stdout.contains("cairn_store_collections_total 1")
     });
+}
+
+#[test]
+fn new_restore_point_does_not_fail_gc() {
+    const ROUNDS: u32 = 14;
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    let mount = volume.mount();
+    // These make the survey before a pass long enough for a point to begin during it.
+    for number in 0..2000 {
+        fs::write(mount.path(&format!("kept-{number}")), number.to_string()).unwrap();
+    }
+    let collect = || volume.cairn(&["gc", "--backend", "local", "--run"]).ok();
+    collect();
+    let start = std::time::Instant::now();
+    collect();
+    let duration = start.elapsed();
+
+    // A removal after several new files begins a point, in each round at a later step of the command.
+    for round in 0..ROUNDS {
+        for name in ["a", "b", "c"] {
+            fs::write(mount.path(&format!("{name}-{round}")), name).unwrap();
+        }
+        std::thread::scope(|scope| {
+            scope.spawn(collect);
+            std::thread::park_timeout(duration * round / ROUNDS);
+            fs::remove_file(mount.path(&format!("a-{round}"))).unwrap();
+        });
+    }
 }
