@@ -12,17 +12,22 @@ const RECENT_S: i64 = 10;
 /// A state before a burst that lasted no longer than this may be a pause within one deletion.
 const PAUSE_S: i64 = 60;
 
-/// Returns whether `state` was taken while the tree at `names` was being deleted.
-fn is_mid_deletion(
+/// How a tree has changed from one state to the next.
+enum Change {
+    /// It has the same names and contents.
+    Nothing,
+    /// The later state was taken while the tree was being deleted.
+    PartialDeletion,
+    Other,
+}
+
+fn change_between(
     volume: &Volume,
     names: &[Name],
     previous: &State,
     state: &State,
-) -> Result<bool> {
+) -> Result<Change> {
     let lasted_s = state.lasted_before_burst_s(volume.clock.now());
-    if lasted_s.is_some_and(|seconds| seconds > PAUSE_S) {
-        return Ok(false);
-    }
     let ((old, old_top), (new, new_top)) =
         (previous.open(volume, names)?, state.open(volume, names)?);
     let mut walk = Comparison::new((&old, old_top), (&new, new_top)).map_err(failed)?;
@@ -44,7 +49,14 @@ fn is_mid_deletion(
             walk.enter(pair);
         }
     }
-    Ok(is_recent && removed > newer && (lasted_s.is_none() || newer == 0))
+
+    if removed == 0 && newer == 0 {
+        Ok(Change::Nothing)
+    } else if is_recent && removed > newer && (lasted_s.is_none() || newer == 0) {
+        Ok(Change::PartialDeletion)
+    } else {
+        Ok(Change::Other)
+    }
 }
 
 /// Returns the newest state that has a path, or the one before its deletion began.
@@ -53,11 +65,26 @@ pub(super) fn last_state_with(volume: &Volume, names: &[Name]) -> Result<State> 
         history(volume, names)?.into_iter().rev().skip_while(|(_, node)| node.is_none());
     let mut states = newest_first.map_while(|(state, node)| node.map(|_| state));
     let mut state = states.next().ok_or_else(|| never_existed(names))?;
+
+    // The oldest state so far that has the same tree as `state`. Changes elsewhere in the volume
+    // cause such states.
+    let mut oldest_equal: Option<State> = None;
     for previous in states {
-        if !is_mid_deletion(volume, names, &previous, &state)? {
+        let first = oldest_equal.as_ref().unwrap_or(&state);
+        let before_s = state.time.seconds.saturating_sub(first.time.seconds);
+        let after_s = state.lasted_before_burst_s(volume.clock.now()).unwrap_or(0);
+        if before_s.saturating_add(after_s) > PAUSE_S {
             break;
         }
-        state = previous;
+
+        match change_between(volume, names, &previous, first)? {
+            Change::Nothing => oldest_equal = Some(previous),
+            Change::PartialDeletion => {
+                state = previous;
+                oldest_equal = None;
+            }
+            Change::Other => break,
+        }
     }
     Ok(state)
 }

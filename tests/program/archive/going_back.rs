@@ -10,13 +10,6 @@ use serde_json::Value;
 
 use crate::support::{Mount, Volume, World, difference, make_tree, snapshot, wait_until};
 
-/// Creates a volume with the restore points that users have.
-fn volume<'w>(world: &'w World, backends: &[&str], policy: &str) -> Volume<'w> {
-    let volume = world.volume(backends, policy);
-    volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
-    volume
-}
-
 fn json(volume: &Volume<'_>, words: &[&str]) -> Value {
     volume.cairn(&[&["--json"], words].concat()).ok().json()
 }
@@ -36,7 +29,7 @@ fn write_numbered(mount: &Mount<'_>, dir: &str, count: usize) {
 #[test]
 fn tree_that_is_deleted_at_once_returns_whole() {
     let world = World::mountable();
-    let volume = volume(&world, &["b"], "min=2,target=2,wait_on=fsync");
+    let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     make_tree(&world.path("source"));
     world.run_ok("cp", &["-aT", &world.text("source"), &mount.text("tree")]);
@@ -53,7 +46,7 @@ fn tree_that_is_deleted_at_once_returns_whole() {
 #[test]
 fn new_files_return_although_another_deletion_came_first() {
     let world = World::mountable();
-    let volume = volume(&world, &[], "min=1,target=1");
+    let volume = world.volume(&[], "min=1,target=1");
     // No pause of the test then counts as a quiet time.
     volume.cairn(&["config", "set", "restore_points.quiet_s=1h"]).ok();
     let mount = volume.mount();
@@ -69,7 +62,7 @@ fn new_files_return_although_another_deletion_came_first() {
 #[test]
 fn overwriting_in_place_starts_a_burst() {
     let world = World::mountable();
-    let volume = volume(&world, &[], "min=1,target=1");
+    let volume = world.volume(&[], "min=1,target=1");
     volume.cairn(&["config", "set", "restore_points.quiet_s=1h"]).ok();
     let mount = volume.mount();
     write_numbered(&mount, "tree", 1);
@@ -83,6 +76,8 @@ fn overwriting_in_place_starts_a_burst() {
 fn each_mass_change_is_reported_and_no_restore() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
+    // A point in the middle of a change would get a warning of its own.
+    volume.disable_burst_points();
     let mount = volume.mount();
     let warnings = || volume.cairn(&["events", "--kind", "mass_change"]).ok().stdout;
     for dir in ["first", "second"] {
@@ -129,9 +124,29 @@ fn restore_skips_a_point_from_the_middle_of_a_deletion() {
 }
 
 #[test]
+fn restore_skips_several_points_of_one_half_deleted_tree() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1");
+    let mount = volume.mount();
+    write_numbered(&mount, "thesis/drafts", 10);
+    let expected = snapshot(&mount.path("thesis"));
+    point(&volume);
+
+    (0..4).for_each(|n| fs::remove_file(mount.path(&format!("thesis/drafts/{n}"))).unwrap());
+    for elsewhere in ["one", "two"] {
+        fs::write(mount.path(elsewhere), elsewhere).unwrap();
+        point(&volume);
+    }
+    fs::remove_dir_all(mount.path("thesis")).unwrap();
+
+    volume.cairn(&["restore", "thesis"]).ok();
+    assert_eq!(difference(&expected, &snapshot(&mount.path("thesis"))), [""; 0]);
+}
+
+#[test]
 fn mass_change_is_reported_with_the_command_that_undoes_it() {
     let world = World::mountable();
-    let volume = volume(&world, &[], "min=1,target=1");
+    let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     write_numbered(&mount, "docs", 40);
     // The volume's coming to rest is enough for a point.
@@ -184,7 +199,11 @@ fn points_can_be_browsed_and_restored_outside_the_volume() {
 
     let by_time = mount.path(".restore-points/by-time");
     assert_eq!(fs::metadata(&by_time).unwrap().mode() & 0o777, 0o500);
-    let dated = fs::read_dir(&by_time).unwrap().next().unwrap().unwrap();
+    let dated = fs::read_dir(&by_time)
+        .unwrap()
+        .map(Result::unwrap)
+        .max_by_key(fs::DirEntry::file_name)
+        .unwrap();
     let time = dated.file_name().into_string().unwrap();
     jiff::civil::DateTime::strptime("@GMT-%Y.%m.%d-%H.%M.%S", time).unwrap();
     assert_eq!(difference(&expected, &snapshot(&dated.path().join("tree"))), [""; 0]);
@@ -224,6 +243,8 @@ fn watchers_see_restored_files() {
 fn restored_files_keep_their_policy_and_attributes() {
     let world = World::mountable();
     let volume = world.volume(&["b", "open"], "min=2,target=3");
+    // One file is to be known only to the trash.
+    volume.disable_burst_points();
     let mount = volume.mount();
     let policy = |path: &str| {
         world.run_ok("getfattr", &["--only-values", "-n", "user.cairn.policy", &mount.text(path)])
