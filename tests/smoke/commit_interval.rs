@@ -51,6 +51,8 @@ fn an_open_log_survives_a_crash() {
 fn an_open_log_reaches_the_backend() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2,wait_on=fsync");
+    // A point would add its version of the log to the backlog.
+    volume.disable_burst_points();
     volume.set(&["commit.interval_s=1", "commit.replicate_open_s=1"]);
     let mount = volume.mount();
     let mut log = File::create(mount.path("log")).unwrap();

@@ -49,6 +49,8 @@ fn alarms(volume: &Volume<'_>) -> Vec<String> {
 fn scheduled_snapshots_expire_and_survive_gc_and_disk_loss() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
+    // All points share one series of numbers.
+    volume.disable_burst_points();
     let mount = volume.mount();
     fs::write(mount.path("file"), "0").unwrap();
     add(&volume, "hourly snapshot --every 1h --keep-last 2").ok();

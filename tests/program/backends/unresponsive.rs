@@ -334,6 +334,8 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
     let world = World::mountable();
     let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
+    // A truncation may complete a point, which waits for the remote leaf and ignores signals.
+    lost.disable_burst_points();
     let mount = lost.mount();
     fs::create_dir_all(mount.path("a/b")).unwrap();
     let bytes: Vec<u8> =

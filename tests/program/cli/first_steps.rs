@@ -12,6 +12,7 @@ fn recovery_from_the_wrong_directory_names_the_right_command() {
     fs::write(world.path("my disk/data/config/unrelated"), "").unwrap();
     let url = format!("{}?domain=b", world.text("my disk/data/b"));
     let volume = world.volume_on(&[url], "min=2,target=2");
+    volume.set(&["restore_points.quiet_s=3"]);
     let mount = volume.mount();
     write_files(&mount.at, 0..2);
     world.cairn_ok(&["backup", "create", &mount.text(""), "--to", "my backups"]);

@@ -280,6 +280,9 @@ impl<'w> Case<'w> {
         for entry in fs::read_dir(&at).unwrap() {
             fs::remove_dir_all(entry.unwrap().path()).unwrap();
         }
+        // This removes the restore points, which would keep the files.
+        self.volume.cairn(&["gc", "--backend", "local", "--run", "--no-grace"]).ok();
+
         let store = self.volume.dir.join("store");
         let left = || {
             let mut files = Vec::new();
@@ -436,6 +439,10 @@ fn die_at(point: &str, number: usize, seed: u64) {
     // Sometimes skip the first hits, so that there is data to lose.
     let hit = if RARE.iter().any(|rare| point.starts_with(rare)) { 1 } else { 1 + number % 3 };
     let armed = format!("{point}:{hit}");
+    if ["store.collect.", "store.compact.", "collect."].iter().any(|gc| point.starts_with(gc)) {
+        // These are reached only if the workload's deletions leave garbage.
+        case.volume.disable_burst_points();
+    }
     if point == "store.compact.moved" {
         case.half_empty = true;
     }

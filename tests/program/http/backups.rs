@@ -142,6 +142,8 @@ fn damaged_backup_is_reported_and_the_rest_is_imported() {
 fn schedules_and_versions_work_over_http() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
+    // All points share one series of numbers.
+    volume.disable_burst_points();
     let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
     let get = |path: &str| site.by(&site.viewer, Method::GET, path, "").json();

@@ -113,8 +113,6 @@ fn deleted_file_is_restored_in_three_clicks() {
     let world = World::mountable();
     let browser = Chromium::start(&world);
     let volume = world.volume(&["b"], "min=2,target=2");
-    // The default, which the harness turns off.
-    volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
     let site = HttpMount::new(&volume);
     let viewports = [VIEWPORTS[0], VIEWPORTS[2]];
     let path = |name: &str| site.mount.path(&format!("docs/thesis/{name}.tex"));

@@ -427,6 +427,8 @@ fn files_are_sorted_edited_and_restored() {
 fn backups_are_scheduled_browsed_and_restored() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
+    // The page names only the last point of each version.
+    volume.disable_burst_points();
     let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
     let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };

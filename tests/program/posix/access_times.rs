@@ -126,6 +126,8 @@ fn relatime_matches_local_disk() {
 fn atime_survives_remount_and_causes_no_checkpoint() {
     let world = World::mountable();
     let volume = single(&world);
+    // The point after the writes would cause a checkpoint.
+    volume.disable_burst_points();
     let mount = volume.mount();
     let names = ["read", "set", "file-of-a-link"];
     for name in names {
