@@ -66,7 +66,9 @@ fn directory(kind: FileKind) -> bool {
 
 impl Model {
     pub fn new() -> Self {
-        let root = new_node(FileKind::Directory, Ino::ROOT);
+        // A new volume's root belongs to the user who creates it.
+        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let root = Node { owner, ..new_node(FileKind::Directory, Ino::ROOT) };
         Self { nodes: BTreeMap::from([(Ino::ROOT, root)]) }
     }
 
