@@ -7,6 +7,9 @@ PACKAGE_BUILD_MIB=5300
 # The peak of scripts/test, which compiles the library and its unit tests at the same time.
 # shellcheck disable=SC2034
 TEST_BUILD_MIB=11000
+# The peak of the larger of those two.
+# shellcheck disable=SC2034
+SERIAL_TEST_BUILD_MIB=6000
 
 # Prints the free memory and swap in MiB, or the limit of this process's cgroups if that is lower.
 usable_memory_mib() {

@@ -8,6 +8,8 @@
 # The descriptions of the planned installations, and their quoted commands.
 planned=()
 planned_commands=()
+# The servers that cannot be installed, because micromamba is missing.
+unavailable=()
 
 packages=(
     acl age apache2-bin attr bindfs chromium chromium-driver curl dpkg-dev etcd-client etcd-server exfat-fuse
@@ -39,6 +41,10 @@ plan() {
 # other installations.
 install_planned() {
     local answer='' index status=0
+    if [ ${#unavailable[@]} -gt 0 ]; then
+        echo "warning: micromamba is missing, so the tests that need these cannot run: ${unavailable[*]}" >&2
+        echo "hint: put conda-forge's micromamba on the PATH, and run this again" >&2
+    fi
     [ ${#planned[@]} -gt 0 ] || return 0
     echo 'This will install:' >&2
     printf '  - %s\n' "${planned[@]}" >&2
@@ -50,7 +56,7 @@ install_planned() {
         read -r answer || echo >&2
         if [[ ! ${answer,,} =~ ^y(es)?$ ]]; then
             echo 'Nothing was changed.' >&2
-            exit 1
+            return 1
         fi
     fi
 
@@ -134,11 +140,16 @@ conda_tool() {
 # environment, $target/tools/NAME, is not put on the PATH, where it would hide other versions.
 conda_server() {
     local root=$target/tools/$1
-    [ "$(cat "$root/installed" 2>/dev/null)" = "$2" ] || plan "$2 from conda-forge, which needs micromamba" conda_install "$root" "$2"
+    [ "$(cat "$root/installed" 2>/dev/null)" = "$2" ] && return 0
+    if command -v micromamba >/dev/null; then
+        plan "$2 from conda-forge" conda_install "$root" "$2"
+    else
+        unavailable+=("$1")
+    fi
 }
 
 conda_install() {
-    command -v micromamba >/dev/null && rm -rf "$1" &&
+    rm -rf "$1" &&
         retry micromamba create -q -y -p "$1" -c conda-forge "$2" >&2 && echo "$2" >"$1/installed"
 }
 

@@ -38,9 +38,9 @@ echo 'nothing is installed without consent'
 exits_with 0 scripts/test
 ends_with 'all ran and passed'
 exits_with 1 scripts/test all
-grep -q 'Run scripts/setup' "$log"
+ends_with 'NOT run: cargo-nextest is missing'
 exits_with 1 scripts/setup </dev/null
-exits_with 1 scripts/soak seeds </dev/null
+exits_with 0 scripts/soak crash </dev/null
 exits_with 1 scripts/setup <<<no
 grep -q openssh-server "$log"
 [ ! -e "$scratch/installed" ]
