@@ -178,6 +178,8 @@ fn mass_change_is_reported_with_the_command_that_undoes_it() {
 fn points_can_be_browsed_and_restored_outside_the_volume() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
+    // `by-time` is to list only the point that has the whole tree.
+    volume.disable_burst_points();
     let mount = volume.mount();
     make_tree(&world.path("source"));
     fs::create_dir(world.path("source/wide")).unwrap();
@@ -199,11 +201,7 @@ fn points_can_be_browsed_and_restored_outside_the_volume() {
 
     let by_time = mount.path(".restore-points/by-time");
     assert_eq!(fs::metadata(&by_time).unwrap().mode() & 0o777, 0o500);
-    let dated = fs::read_dir(&by_time)
-        .unwrap()
-        .map(Result::unwrap)
-        .max_by_key(fs::DirEntry::file_name)
-        .unwrap();
+    let dated = fs::read_dir(&by_time).unwrap().next().unwrap().unwrap();
     let time = dated.file_name().into_string().unwrap();
     jiff::civil::DateTime::strptime("@GMT-%Y.%m.%d-%H.%M.%S", time).unwrap();
     assert_eq!(difference(&expected, &snapshot(&dated.path().join("tree"))), [""; 0]);
