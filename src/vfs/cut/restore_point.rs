@@ -11,15 +11,15 @@ use super::delta::{DeltaWriter, Deltas};
 use super::seal::{Cuts, SealedFile};
 use super::state::{BegunPoint, ChainTips, PointState};
 use super::{record_below, roots_of};
-use crate::content::Link;
+use crate::content::{Link, Node, parse_node};
 use crate::metadata::{
     ContentCommit, Database, InodeRecord, PointKind, RestorePoint, RestorePoints, Tree, Views,
 };
-use crate::replication::Replicator;
-use crate::runtime::Clock;
+use crate::replication::{ReplicationError, Replicator};
+use crate::runtime::{Clock, within};
 use crate::store::LocalStore;
 use crate::types::macros::component;
-use crate::types::{Ino, Name, cid};
+use crate::types::{Cid, Ino, Name, cid};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::inodes::Inodes;
@@ -34,9 +34,9 @@ use crate::vfs::write::commit::Committer;
 use crate::vfs::write::content_builder::ContentBuilder;
 
 /// The most uncommitted data for whose sealing a request waits.
-const QUICK_FILES: u32 = 64;
+const QUICK_FILES: usize = 64;
 const QUICK_BYTES: u64 = 4 << 20;
-/// Ends that wait if the disk stalls.
+/// Ends that wait if the disk stalls, or if a block has to be downloaded after all.
 const QUICK_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Returns the commit of content whose blocks are neither uploaded nor kept.
@@ -108,23 +108,23 @@ impl PointMaker {
 
     /// Must be called with no lock held, before a file loses a name or is truncated. If that starts
     /// a burst, it fixes the moment of a restore point, which takes one small transaction.
-    pub fn before_removal(&self, record: &InodeRecord) {
+    pub fn before_removal(self: &Arc<Self>, record: &InodeRecord) {
         self.before_burst(self.bursts.note_removal(record, self.clock.now()));
     }
 
     /// [`Self::before_removal`] for a file that is opened to be written in place.
-    pub fn before_overwrite(&self, record: &InodeRecord) {
+    pub fn before_overwrite(self: &Arc<Self>, record: &InodeRecord) {
         self.before_burst(self.bursts.note_overwrite(record, self.clock.now()));
     }
 
-    fn before_burst(&self, sign: Option<BurstSign>) {
+    fn before_burst(self: &Arc<Self>, sign: Option<BurstSign>) {
         if let Some(Err(error)) = sign.map(|sign| self.begin_point_before_burst(sign)) {
             tracing::warn!(%error, "cannot create a restore point before a burst of changes");
         }
     }
 
     /// [`Self::before_removal`] for whatever has `name`, which is about to be unlinked or replaced.
-    pub fn before_unlink(&self, parent: Ino, name: &Name) {
+    pub fn before_unlink(self: &Arc<Self>, parent: Ino, name: &Name) {
         if !self.bursts.is_enabled() {
             return;
         }
@@ -135,30 +135,73 @@ impl PointMaker {
         self.bursts.note_loss(&self.points, entry.ino, &record);
     }
 
-    /// Returns whether so little is uncommitted that a request may wait while it is sealed.
+    /// Returns whether a request may wait while the uncommitted data is sealed: there is little of
+    /// it, and sealing it needs no backend.
     fn is_quickly_sealed(&self) -> bool {
-        let nodes = self.nodes.all();
-        let dirty = nodes.iter().filter(|node| node.pending.get().is_some());
-        let (files, bytes) = dirty.fold((0, 0u64), |(files, bytes), node| {
-            (files + 1, bytes.saturating_add(node.row().size))
-        });
-        files <= QUICK_FILES && bytes <= QUICK_BYTES
+        let mut rows = Vec::new();
+        let mut bytes = 0u64;
+        for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
+            let row = node.row();
+            bytes = bytes.saturating_add(row.size);
+            if rows.len() == QUICK_FILES || bytes > QUICK_BYTES {
+                return false;
+            }
+            rows.push(row);
+        }
+
+        rows.iter().all(|row| row.content.is_none_or(|base| self.is_stored_locally(base, row.size)))
+    }
+
+    /// Returns whether the local store has the first `length` bytes of a content intact.
+    fn is_stored_locally(&self, root: Cid, length: u64) -> bool {
+        let mut stack = vec![(root, 0)];
+        while let Some((id, mut offset)) = stack.pop() {
+            if offset >= length {
+                continue;
+            }
+            // Whoever seals the file reports a block that cannot be read.
+            let Ok(Some(block)) = self.replicator.here(&id) else { return false };
+            if id.codec() == cid::RAW {
+                continue;
+            }
+
+            let Ok(Node::File { links, .. }) = parse_node(&id, &block) else { return false };
+            for link in links {
+                stack.push((link.cid, offset));
+                offset = offset.saturating_add(link.size);
+            }
+        }
+        true
+    }
+
+    /// Finishes the begun point on another thread, so that the request's wait has a limit. Returns
+    /// false if that was reached.
+    fn finish_quickly(self: &Arc<Self>) -> Result<bool> {
+        let maker = Arc::clone(self);
+        let finished = within(QUICK_DEADLINE, move || maker.finish());
+        Ok(finished.map_err(ReplicationError::Io)?.transpose()?.is_some())
     }
 
     /// Only one point can be in progress. Unless the previous one is quickly finished, it has to
     /// serve for this burst too.
-    fn begin_point_before_burst(&self, sign: BurstSign) -> Result<()> {
+    fn begin_point_before_burst(self: &Arc<Self>, sign: BurstSign) -> Result<()> {
         let bursts = &self.bursts;
-        let point = &self.point;
         if !bursts.has_permit(sign) {
             return Ok(());
         }
+
         let is_quick = self.is_quickly_sealed();
         let wait = if is_quick { QUICK_DEADLINE } else { Duration::ZERO };
-        let Some(mut state) = point.try_lock_for(wait) else { return Ok(()) };
-        if is_quick && state.is_quick {
-            self.finish_begun(&mut state)?;
+        let Some(mut state) = self.point.try_lock_for(wait) else { return Ok(()) };
+        if is_quick && state.is_quick && state.begun.is_some() {
+            drop(state);
+            if !self.finish_quickly()? {
+                return Ok(());
+            }
+            let Some(relocked) = self.point.try_lock_for(wait) else { return Ok(()) };
+            state = relocked;
         }
+
         if state.begun.is_none()
             && (state.writes != bursts.writes() || self.points.unchanged_state()?.is_none())
             && bursts.take_permit(sign)

@@ -330,12 +330,40 @@ fn stuck_read_is_interruptible_and_blocks_no_others() {
 }
 
 #[test]
+fn removals_do_not_wait_for_a_point_that_needs_the_backend() {
+    let world = World::mountable();
+    let hanging = HangingDirectory::new(&world);
+    let volume = volume(&world, "min=1,target=2,max=2", 3600);
+    let mount = volume.mount();
+    let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(3_000_000).collect();
+    fs::write(mount.path("base"), bytes).unwrap();
+    mount.umount().ok();
+    for shard in fs::read_dir(volume.dir.join("store/segments")).unwrap() {
+        fs::remove_dir_all(shard.unwrap().path()).unwrap();
+    }
+    let mount = volume.mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
+    hanging.hang();
+
+    // Sealing `base` needs the rest of a remote leaf. Each round of removals starts a burst.
+    let removals = "import os, sys\n\
+        os.chdir(sys.argv[1])\n\
+        os.pwrite(os.open('base', os.O_WRONLY), b'x' * 4096, 1052672)\n\
+        for round in range(100):\n\
+        \x20   for name in 'abc': open(name, 'w').close()\n\
+        \x20   for name in 'abc': os.remove(name)\n";
+    let mut child = KillOnDrop([start(&world, &["python3", "-c", removals, &mount.text("")])]);
+    let ended = ends_within(&mut child.0[0], PATIENCE);
+
+    hanging.go_on();
+    assert!(ended.is_some_and(|status| status.success()), "the removals wait for the backend");
+    mount.umount().ok();
+}
+
+#[test]
 fn stuck_directory_cid_is_interruptible_and_isolated() {
     let world = World::mountable();
     let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
-    // A truncation may complete a point, which waits for the remote leaf and ignores signals.
-    lost.disable_burst_points();
     let mount = lost.mount();
     fs::create_dir_all(mount.path("a/b")).unwrap();
     let bytes: Vec<u8> =
