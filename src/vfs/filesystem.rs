@@ -154,7 +154,7 @@ impl Vfs {
         &self.shared.bursts
     }
 
-    pub(crate) fn journal(&self) -> &Journal {
+    pub(crate) fn journal(&self) -> &Arc<Journal> {
         &self.shared.journal
     }
 

@@ -162,6 +162,11 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         volume.registry.add(spec.clone(), BackendRecord::default(), Ok(opened));
     }
     volume.replicator.look_at_space();
+    // The last checkpoint may need patches that only the journals of the other backends have.
+    if volume.namespace.stats().files > 0 && volume.registry.write_refusal().is_none() {
+        volume.vfs.journal().request_sealing();
+        volume.checkpointer.write_local().map_err(failed)?;
+    }
     volume.checkpointer.serve_backends();
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
     volume.checkpointer.await_first_checkpoint(&spec.id, RECONCILE_DEADLINE);

@@ -55,9 +55,10 @@ impl Chains {
         self.db.journal().chains().len()
     }
 
-    /// Returns the record after which the oldest chain of this session begins.
-    pub fn oldest(&self) -> Option<u64> {
-        self.db.journal().oldest_chain()
+    /// Returns the record after which a copy of the tree needs this session's patches, if it is as
+    /// of the record or checkpoint `copied`.
+    pub fn oldest_in(&self, copied: u64) -> Option<u64> {
+        self.db.journal().oldest_chain_in(copied)
     }
 
     /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.

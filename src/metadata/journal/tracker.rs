@@ -13,6 +13,7 @@ use crate::types::{Ino, WriterId};
 /// With more changed rows than this, a checkpoint takes the place of a record's rows.
 const MAX_KEYS: usize = 8192;
 const MAX_CHANGE_TIMES: usize = 1024;
+const MAX_ENDED_CHAINS: usize = 256;
 
 /// How much of the journal a checkpoint makes obsolete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,6 +24,16 @@ pub(crate) struct JournalCover {
     pub obsolete: u64,
     /// Some file needs patches of an earlier session.
     pub has_inherited: bool,
+}
+
+/// The chains of this session that ended between two readings of the tree. A copy of the tree from
+/// before that still needs their patches.
+#[derive(Debug, Clone, Copy)]
+struct EndedChains {
+    /// The last record or checkpoint that may have their rows.
+    last_seen: u64,
+    /// The lowest [`Chain::after`] among them.
+    after: u64,
 }
 
 /// Lock order: after the commit lock.
@@ -46,6 +57,8 @@ pub(crate) struct Tracker {
     is_covered: bool,
     /// A copy of the chain rows.
     chains: BTreeMap<Ino, Chain>,
+    /// Oldest first.
+    ended_chains: VecDeque<EndedChains>,
 }
 
 /// The numbers of a journal record, and the keys of its rows.
@@ -66,6 +79,7 @@ impl Tracker {
         self.stream = Some(stream);
         self.position = 0;
         self.keys = None;
+        self.ended_chains.clear();
         self.checkpoint = floor;
         self.last_snapshot = floor;
     }
@@ -122,9 +136,9 @@ impl Tracker {
     pub fn committed(&mut self, marked: &[Vec<u8>], effects: &JournalEffects) {
         for (ino, chain) in &effects.chains {
             match chain {
-                Some(chain) => self.chains.insert(*ino, chain.clone()),
-                None => self.chains.remove(ino),
-            };
+                Some(chain) => drop(self.chains.insert(*ino, chain.clone())),
+                None => self.end_chain(*ino),
+            }
         }
         if let Some(keys) = &mut self.keys {
             keys.extend(marked.iter().map(|key| (key.clone(), self.checkpoint)));
@@ -141,6 +155,32 @@ impl Tracker {
             }
             _ => self.change_times.push_back((self.last_snapshot, Instant::now())),
         }
+    }
+
+    fn end_chain(&mut self, ino: Ino) {
+        let own = self.chains.remove(&ino).filter(|chain| Some(chain.stream) == self.stream);
+        let Some(Chain { after, .. }) = own else { return };
+        let last_seen = self.last_snapshot;
+
+        match self.ended_chains.back_mut() {
+            Some(last) if last.last_seen == last_seen => last.after = last.after.min(after),
+            _ => self.ended_chains.push_back(EndedChains { last_seen, after }),
+        }
+
+        // Merging the oldest two only asks more of a backend that is far behind.
+        if self.ended_chains.len() > MAX_ENDED_CHAINS
+            && let Some(oldest) = self.ended_chains.pop_front()
+            && let Some(next) = self.ended_chains.front_mut()
+        {
+            next.after = next.after.min(oldest.after);
+        }
+    }
+
+    /// Like [`Self::oldest_chain`], for a copy of the tree as of the record or checkpoint `copied`,
+    /// which may have chains that have ended since.
+    pub fn oldest_chain_in(&self, copied: u64) -> Option<u64> {
+        let ended = self.ended_chains.iter().filter(|ended| ended.last_seen >= copied);
+        ended.map(|ended| ended.after).chain(self.oldest_chain()).min()
     }
 
     /// Returns the age of the oldest file change that no record or checkpoint has.

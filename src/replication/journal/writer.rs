@@ -483,16 +483,37 @@ impl Journal {
         Ok(receipt)
     }
 
-    /// Returns whether a backend has everything that was acknowledged through the journal.
+    /// Returns whether a backend has everything that was acknowledged through the journal: the
+    /// patches of each chain, or else the rows that have ended it.
     pub fn is_complete_at(&self, id: &BackendId) -> bool {
         let record = self.acknowledged.load(Ordering::Acquire);
         let anchor = self.acknowledged_anchor.load(Ordering::Acquire);
-        let patches_after = self.shared.namespace.chains.oldest().filter(|after| *after < record);
         let target = self.targets().into_iter().find(|target| target.id == *id);
-        let run = target.and_then(|target| self.checkpointer.streams().run_at(&target));
-        record == 0
-            || Ticket { record, anchor, patches_after }
-                .is_stored(run, self.checkpointer.held_by(id))
+        let run = target.as_ref().and_then(|target| self.checkpointer.streams().run_at(target));
+        let checkpoint = self.checkpointer.held_by(id);
+
+        let applied = target.and_then(|target| self.usable_record(&target));
+        let copied = checkpoint.max(applied.unwrap_or(0));
+        let patches_after = self.shared.namespace.chains.oldest_in(copied);
+        let patches_after = patches_after.filter(|after| *after < record);
+        record == 0 || Ticket { record, anchor, patches_after }.is_stored(run, checkpoint)
+    }
+
+    /// Has the journaled files committed soon, for a backend that lacks their patches.
+    pub fn request_sealing(&self) {
+        if self.shared.namespace.chains.count() > 0 {
+            self.checkpointer.streams().request_sealing();
+            self.shared.registry.activity().note();
+        }
+    }
+
+    /// Returns whether a backend that takes records lacks the beginning of a chain, because it was
+    /// added or was unreachable since.
+    pub fn has_gap_in(&self, chain: &Chain) -> bool {
+        let streams = self.checkpointer.streams();
+        let lacks_patches =
+            |target: &Target| streams.run_at(target).is_none_or(|run| run.after > chain.after);
+        self.targets().iter().any(lacks_patches)
     }
 
     /// Returns whether every writable backend has received, or is receiving, all of a chain.

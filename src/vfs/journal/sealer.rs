@@ -39,6 +39,8 @@ component! {
     pub(crate) struct Sealer(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
         /// A wait for the sealing of closed files has timed out.
         sealing_is_slow: AtomicBool = AtomicBool::default(),
+        /// A backend lacks the patches of a released chain, and needs the sealed row instead.
+        is_checkpoint_due: AtomicBool = AtomicBool::default(),
         chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         record_source: Arc<RecordSource> = Arc::clone(&shared.namespace.journal),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
@@ -96,7 +98,9 @@ impl Sealer {
             self.sealing_is_slow.store(false, Ordering::Relaxed);
         }
         self.release_chains(chains, false)?;
-        if seal_all {
+        let fills_gap = checkpointed.elapsed() >= CHECKPOINT_INTERVAL
+            && self.is_checkpoint_due.swap(false, Ordering::Relaxed);
+        if seal_all || fills_gap {
             *checkpointed = Instant::now();
             self.checkpointer.write_local()?;
         }
@@ -147,8 +151,11 @@ impl Sealer {
                 released.insert(ino, chain);
             }
         }
-        if !released.is_empty() {
+        if let Some(oldest) = released.values().min_by_key(|chain| chain.after) {
             self.chains.release(&released)?;
+            if self.journal.has_gap_in(oldest) {
+                self.is_checkpoint_due.store(true, Ordering::Relaxed);
+            }
             failpoint::reach("journal.chain.released");
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::replication::{Checkpointer, Replicator};
+use crate::replication::{Checkpointer, Journal, Replicator};
 use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize};
@@ -19,6 +19,7 @@ pub(crate) struct MigrationWorker {
     membership: Membership,
     replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,
+    journal: Arc<Journal>,
     shutdown: Shutdown,
 }
 
@@ -28,6 +29,7 @@ impl MigrationWorker {
             membership: Membership::new(volume),
             replicator: Arc::clone(&volume.replicator),
             checkpointer: Arc::clone(&volume.checkpointer),
+            journal: Arc::clone(volume.vfs.journal()),
             shutdown: volume.shutdown.clone(),
         }
     }
@@ -49,6 +51,21 @@ impl MigrationWorker {
         })
     }
 
+    /// Returns whether a new backend has the checkpoint and the journaled writes, which may be on no
+    /// other backend than the one that it replaces.
+    fn has_every_write(&self, id: &BackendId) -> Result<bool> {
+        if !self.checkpointer.is_complete_at(id) {
+            return Ok(false);
+        }
+        if self.journal.is_complete_at(id) {
+            return Ok(true);
+        }
+
+        self.journal.request_sealing();
+        self.checkpointer.write_local().map_err(failed)?;
+        Ok(false)
+    }
+
     /// Advances every job by one step and finalizes the completed ones.
     pub(crate) fn step(&self) -> Result<()> {
         for (number, record, report) in self.replicator.move_some().map_err(failed)? {
@@ -66,8 +83,7 @@ impl MigrationWorker {
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)
             {
-                // The new backend must have a complete checkpoint before the old one is removed.
-                if !self.checkpointer.is_complete_at(to) {
+                if !self.has_every_write(to)? {
                     continue;
                 }
                 failpoint::reach("daemon.replace.emptied");

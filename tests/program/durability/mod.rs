@@ -10,3 +10,4 @@ mod rollback;
 mod soak;
 mod stale_volumes;
 mod summary;
+mod whole;
