@@ -3,7 +3,9 @@
 
 # The peak of scripts/quickstart and scripts/package, which is that of one compiler process.
 # shellcheck disable=SC2034
-PACKAGE_BUILD_MIB=5300
+PACKAGE_BUILD_MIB=5450
+# shellcheck disable=SC2034
+[ "${CAIRN_PROFILE:-}" != dist ] || PACKAGE_BUILD_MIB=8400
 # The peak of scripts/test, which compiles the library and its unit tests at the same time.
 # shellcheck disable=SC2034
 TEST_BUILD_MIB=11000
