@@ -8,7 +8,7 @@ use crate::metadata::Holders;
 use crate::replication::machine::Places;
 use crate::types::BackendId;
 use crate::volume::Volume;
-use crate::volume::backend::disks::disks_of;
+use crate::volume::backend::disks::medium_of;
 
 /// The files with too few independent copies, and one of the causes as a sentence.
 pub(super) struct SharedDisks {
@@ -46,7 +46,7 @@ fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, 
             Some(spec) => spec.path().filter(|_| place.readable),
             None => Some(volume.dir.clone()),
         };
-        let disks = disks_of(&place.id, domain, path.as_deref());
+        let disks = medium_of(&place.id, domain, path.as_deref()).disks;
         storages.insert(&place.id, Storage { domain, disks });
     }
     storages

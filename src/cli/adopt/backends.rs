@@ -34,10 +34,7 @@ pub(super) fn device_of(path: &Path) -> Result<u64> {
 fn disks_at(path: &Path) -> Result<BTreeSet<String>> {
     let device = device_of(path)?;
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    Ok(match Medium::of(&device, existing(path)).map_err(failed)? {
-        Medium::Disks(disks) => disks,
-        Medium::Memory => BTreeSet::new(),
-    })
+    Ok(Medium::of(&device, existing(path)).map_err(failed)?.disks)
 }
 
 fn setting(spec: &BackendSpec, key: &str) -> Option<String> {

@@ -1,49 +1,172 @@
-//! Finds the physical disks below a filesystem: through partitions, LVM, dm-crypt and software RAID
-//! by sysfs, through btrfs subvolumes by their device, and through ZFS datasets by their pool.
+//! Finds the physical disks below a filesystem.
+//!
+//! sysfs leads through partitions, LVM, dm-crypt, software RAID, btrfs and loop images. An overlay
+//! names its upper directory, and mergerfs its branches. A ZFS dataset is known only by its pool, and
+//! a network share by its server.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use super::mounts::Mount;
 
+/// Filesystems stacked deeper than this refer to themselves, through a path of another namespace.
+const MAX_DEPTH: u32 = 8;
+
 /// Where a filesystem keeps its data.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Medium {
-    Memory,
-    /// Names such as `sda`. A filesystem whose disks are unknown counts as a disk of its own.
-    Disks(BTreeSet<String>),
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Medium {
+    /// Names such as `sda`; none if the data is in memory. A filesystem whose disks are unknown counts
+    /// as a disk of its own.
+    pub disks: BTreeSet<String>,
+    /// The type of such a filesystem.
+    pub opaque: Option<String>,
 }
 
 impl Medium {
     /// Returns the medium of `path`, whose `st_dev` is `device`, as `MAJOR:MINOR`.
     pub fn of(device: &str, path: &Path) -> std::io::Result<Self> {
-        Ok(Self::find(Path::new("/sys"), &Mount::all()?, device, path))
+        let search = Search { sysfs: Path::new("/sys"), mounts: &Mount::all()?, depth: 0 };
+        Ok(search.filesystem(device, path))
     }
 
-    fn find(sysfs: &Path, mounts: &[Mount], device: &str, path: &Path) -> Self {
-        let named = |name: String| Self::Disks([name].into());
-        if let Some(disks) = disks_below(&sysfs.join("dev/block").join(device)) {
-            return Self::Disks(disks);
+    fn named(name: String) -> Self {
+        Self { disks: [name].into(), opaque: None }
+    }
+
+    fn unknown(name: String, filesystem: &str) -> Self {
+        Self { disks: [name].into(), opaque: Some(filesystem.to_owned()) }
+    }
+
+    /// Returns the union of `parts`, or `None` if there is none or one of them is missing.
+    fn union(parts: impl IntoIterator<Item = Option<Self>>) -> Option<Self> {
+        let mut parts = parts.into_iter();
+        let mut all = parts.next()??;
+        for part in parts {
+            let part = part?;
+            all.disks.extend(part.disks);
+            all.opaque = all.opaque.or(part.opaque);
+        }
+        Some(all)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Search<'s> {
+    sysfs: &'s Path,
+    mounts: &'s [Mount],
+    depth: u32,
+}
+
+impl Search<'_> {
+    fn filesystem(self, device: &str, path: &Path) -> Medium {
+        if let Some(medium) = self.block_device(&self.sysfs.join("dev/block").join(device)) {
+            return medium;
         }
         // Each btrfs subvolume has a device number of its own, which the table does not list.
-        let mount = mounts.iter().find(|mount| mount.device == device).or_else(|| {
-            Mount::containing(&path.canonicalize().unwrap_or_else(|_| path.to_owned()), mounts)
+        let mount = self.mounts.iter().find(|mount| mount.device == device).or_else(|| {
+            Mount::containing(&path.canonicalize().unwrap_or_else(|_| path.to_owned()), self.mounts)
         });
-        let Some(mount) = mount else { return named(device.to_owned()) };
-        match mount.filesystem.as_str() {
-            "tmpfs" | "ramfs" | "devtmpfs" => Self::Memory,
+        let Some(mount) = mount else { return Medium::unknown(device.to_owned(), "unlisted") };
+
+        let filesystem = mount.filesystem.as_str();
+        let found = match filesystem {
+            "tmpfs" | "ramfs" | "devtmpfs" => Some(Medium::default()),
             "zfs" => {
                 let pool = mount.source.iter().next().unwrap_or_default();
-                named(format!("pool {}", pool.display()))
+                Some(Medium::unknown(format!("pool {}", pool.display()), filesystem))
             }
-            "btrfs" => {
-                let source = mount.source.canonicalize().unwrap_or_else(|_| mount.source.clone());
-                let entry = sysfs.join("class/block").join(source.file_name().unwrap_or_default());
-                disks_below(&entry).map_or_else(|| named(source.display().to_string()), Self::Disks)
+            "btrfs" => self.btrfs(&mount.source),
+            "overlay" => mount.path_option("upperdir").and_then(|upper| self.path(&upper)),
+            "fuse.mergerfs" => {
+                Medium::union(branches(&mount.point).iter().map(|one| self.path(one)))
             }
-            _ => named(device.to_owned()),
+            "nfs" | "nfs4" | "cifs" | "smb3" | "fuse.sshfs" => server_of(&mount.source),
+            _ => None,
+        };
+        found.unwrap_or_else(|| Medium::unknown(device.to_owned(), filesystem))
+    }
+
+    /// Returns the medium of a file or directory on which another filesystem is built.
+    fn path(self, path: &Path) -> Option<Medium> {
+        if self.depth >= MAX_DEPTH || path.is_relative() {
+            return None;
+        }
+        let device = fs::metadata(path).ok()?.dev();
+        let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        Some(Self { depth: self.depth + 1, ..self }.filesystem(&device, path))
+    }
+
+    /// The mount table names only one of the devices of a btrfs filesystem.
+    fn btrfs(self, source: &Path) -> Option<Medium> {
+        let source = source.canonicalize().unwrap_or_else(|_| source.to_owned());
+        let name = source.file_name()?;
+        let mut lists =
+            entries(&self.sysfs.join("fs/btrfs")).into_iter().map(|one| one.join("devices"));
+
+        match lists.find(|devices| devices.join(name).exists()) {
+            Some(devices) => {
+                Medium::union(entries(&devices).iter().map(|one| self.block_device(one)))
+            }
+            None => self.block_device(&self.sysfs.join("class/block").join(name)),
         }
     }
+
+    /// Returns the medium of a block device's entry in sysfs, or `None` if there is no such entry.
+    fn block_device(self, entry: &Path) -> Option<Medium> {
+        let mut entry = entry.canonicalize().ok()?;
+        if entry.join("partition").exists() {
+            entry.pop();
+        }
+        let name = entry.file_name()?.to_string_lossy().into_owned();
+
+        if let Ok(image) = fs::read(entry.join("loop/backing_file")) {
+            let image = Path::new(OsStr::from_bytes(image.strip_suffix(b"\n").unwrap_or(&image)));
+            return Some(self.path(image).unwrap_or_else(|| Medium::unknown(name, "loop")));
+        }
+        if name.starts_with("zram") {
+            return Some(Medium::default());
+        }
+        let members = entries(&entry.join("slaves"));
+        let below = Medium::union(members.iter().map(|one| self.block_device(one)));
+        Some(below.unwrap_or_else(|| Medium::named(drive_of(name))))
+    }
+}
+
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// The namespaces `nvme0n1` and `nvme0n2` are parts of one drive, which is named after the first.
+fn drive_of(name: String) -> String {
+    match name.strip_prefix("nvme").and_then(|rest| rest.split_once('n')) {
+        Some((controller, _)) => format!("nvme{controller}n1"),
+        None => name,
+    }
+}
+
+/// Returns the branches of a mergerfs pool that can hold new files.
+fn branches(pool: &Path) -> Vec<PathBuf> {
+    let mut value = vec![0; 1 << 16];
+    let length =
+        rustix::fs::getxattr(pool.join(".mergerfs"), "user.mergerfs.branches", &mut value[..]);
+    let list = String::from_utf8_lossy(&value[..length.unwrap_or(0)]);
+
+    let branches = list.split(':').filter_map(|branch| branch.rsplit_once('='));
+    branches.filter(|(_, mode)| !mode.starts_with("RO")).map(|(path, _)| path.into()).collect()
+}
+
+/// Returns the server of `//HOST/share`, `HOST:/path` or `user@HOST:path`.
+fn server_of(source: &Path) -> Option<Medium> {
+    let source = source.to_str()?;
+    let host = match source.strip_prefix("//") {
+        Some(share) => share.split('/').next()?,
+        None => source.split_once(":/").or_else(|| source.rsplit_once(':'))?.0,
+    };
+    Some(Medium::named(format!("server {}", host.rsplit('@').next()?.to_lowercase())))
 }
 
 /// Returns whether a disk such as `sdb` is attached by USB.
@@ -52,24 +175,8 @@ pub(crate) fn is_usb_disk(name: &str) -> bool {
     entry.is_ok_and(|entry| entry.iter().any(|part| part.as_encoded_bytes().starts_with(b"usb")))
 }
 
-/// Returns the disks below a block device's entry in sysfs, or `None` if there is no such entry.
-fn disks_below(entry: &Path) -> Option<BTreeSet<String>> {
-    let mut entry = entry.canonicalize().ok()?;
-    if entry.join("partition").exists() {
-        entry.pop();
-    }
-    let members = std::fs::read_dir(entry.join("slaves")).into_iter().flatten().flatten();
-    let mut disks: BTreeSet<_> =
-        members.filter_map(|one| disks_below(&one.path())).flatten().collect();
-    if disks.is_empty() {
-        disks.insert(entry.file_name()?.to_string_lossy().into_owned());
-    }
-    Some(disks)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -94,28 +201,70 @@ mod tests {
                     .unwrap();
             }
         };
-        add("xa/xa1", "8:1", &[]);
-        add("xa/xa2", "8:2", &[]);
-        add("xb", "8:16", &[]);
-        add("dm-0", "253:0", &["xa2"]);
-        add("dm-1", "253:1", &["dm-0", "xb"]);
-        let mounts = Mount::parse_table(
-            "1 0 0:30 / /pool rw - btrfs /dev/xa1 rw\n\
-             2 0 0:40 / /tank/a rw - zfs tank/a rw\n\
-             3 0 0:50 / /fast rw - tmpfs none rw\n\
-             4 0 0:60 / /share rw - nfs4 host:/export rw",
-        );
-        for (device, path, disks) in [
-            ("8:1", "/", &["xa"][..]),
-            ("253:0", "/", &["xa"]),
-            ("253:1", "/", &["xa", "xb"]),
-            ("0:31", "/pool/subvolume", &["xa"]),
-            ("0:40", "/tank/a", &["pool tank"]),
-            ("0:60", "/share", &["0:60"]),
-        ] {
-            let expected = Medium::Disks(disks.iter().map(ToString::to_string).collect());
-            assert_eq!(Medium::find(sysfs, &mounts, device, Path::new(path)), expected, "{device}");
+        add("xa/xa1", "908:1", &[]);
+        add("xa/xa2", "908:2", &[]);
+        add("xb", "908:16", &[]);
+        add("dm-0", "953:0", &["xa2"]);
+        add("dm-1", "953:1", &["dm-0", "xb"]);
+        add("nvme0n2", "959:1", &[]);
+        add("zram0", "952:0", &[]);
+        add("loop0", "907:0", &[]);
+        add("loop1", "907:1", &[]);
+        add("xc", "908:32", &[]);
+        add("xd", "908:48", &[]);
+
+        // The image and the upper directory lie in the scratch directory, which is taken for `xb`.
+        let device = fs::metadata(sysfs).unwrap().dev();
+        let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        symlink(sysfs.join("devices/xb"), sysfs.join("dev/block").join(device)).unwrap();
+        for (name, image) in [("loop0", sysfs), ("loop1", Path::new("/image (deleted)"))] {
+            let folder = sysfs.join("devices").join(name).join("loop");
+            fs::create_dir(&folder).unwrap();
+            fs::write(folder.join("backing_file"), format!("{}\n", image.display())).unwrap();
         }
-        assert_eq!(Medium::find(sysfs, &mounts, "0:50", Path::new("/fast")), Medium::Memory);
+        fs::create_dir_all(sysfs.join("fs/btrfs/one/devices")).unwrap();
+        for name in ["xc", "xd"] {
+            symlink(
+                sysfs.join("devices").join(name),
+                sysfs.join("fs/btrfs/one/devices").join(name),
+            )
+            .unwrap();
+        }
+
+        let mounts = Mount::parse_table(&format!(
+            "1 0 0:930 / /pool rw - btrfs /dev/xa1 rw\n\
+             2 0 0:935 / /mirror rw - btrfs /dev/xc rw\n\
+             3 0 0:940 / /tank/a rw - zfs tank/a rw\n\
+             4 0 0:950 / /fast rw - tmpfs none rw\n\
+             5 0 0:960 / /share rw - nfs4 nas:/export rw\n\
+             6 0 0:961 / /other rw - cifs //NAS/other rw\n\
+             7 0 0:970 / /merged rw - overlay overlay rw,lowerdir=/l,upperdir={}\n\
+             8 0 0:971 / /container rw - overlay overlay rw,upperdir=/on/the/host\n\
+             9 0 0:980 / /cloud rw - fuse.rclone remote: rw",
+            sysfs.display().to_string().replace(' ', "\\040")
+        ));
+        let search = Search { sysfs, mounts: &mounts, depth: 0 };
+        for (device, path, disks, opaque) in [
+            ("908:1", "/", &["xa"][..], None),
+            ("953:0", "/", &["xa"], None),
+            ("953:1", "/", &["xa", "xb"], None),
+            ("959:1", "/", &["nvme0n1"], None),
+            ("952:0", "/", &[], None),
+            ("907:0", "/", &["xb"], None),
+            ("907:1", "/", &["loop1"], Some("loop")),
+            ("0:931", "/pool/subvolume", &["xa"], None),
+            ("0:935", "/mirror", &["xc", "xd"], None),
+            ("0:940", "/tank/a", &["pool tank"], Some("zfs")),
+            ("0:950", "/fast", &[], None),
+            ("0:960", "/share", &["server nas"], None),
+            ("0:961", "/other", &["server nas"], None),
+            ("0:970", "/merged", &["xb"], None),
+            ("0:971", "/container", &["0:971"], Some("overlay")),
+            ("0:980", "/cloud", &["0:980"], Some("fuse.rclone")),
+        ] {
+            let disks = disks.iter().map(ToString::to_string).collect();
+            let expected = Medium { disks, opaque: opaque.map(str::to_owned) };
+            assert_eq!(search.filesystem(device, Path::new(path)), expected, "{device}");
+        }
     }
 }

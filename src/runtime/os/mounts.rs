@@ -13,6 +13,8 @@ pub(crate) struct Mount {
     pub point: PathBuf,
     pub filesystem: String,
     pub source: PathBuf,
+    /// The filesystem's own options, still escaped.
+    options: String,
 }
 
 impl Mount {
@@ -35,7 +37,15 @@ impl Mount {
             point: unescape(left.next()?),
             filesystem: right.next()?.to_owned(),
             source: unescape(right.next()?),
+            options: right.next().unwrap_or_default().to_owned(),
         })
+    }
+
+    /// Returns the value of an option such as `upperdir`.
+    pub fn path_option(&self, name: &str) -> Option<PathBuf> {
+        let value =
+            self.options.split(',').find_map(|one| one.strip_prefix(name)?.strip_prefix('='));
+        value.map(unescape)
     }
 
     /// Returns the mount that holds a canonical path.

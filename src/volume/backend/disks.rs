@@ -15,15 +15,15 @@ use crate::types::BackendId;
 
 /// Returns the disks that a location depends on. A backend in memory has none. A domain that the
 /// user has named, or whose `path` is unknown, is taken as one disk.
-pub(crate) fn disks_of(id: &BackendId, domain: &str, path: Option<&Path>) -> BTreeSet<String> {
+pub(crate) fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
+    let as_named = Medium { disks: [domain.to_owned()].into(), opaque: None };
     let device = domain.strip_prefix("device:").zip(path);
     match device.map(|(device, path)| Medium::of(device, path)).transpose() {
-        Ok(Some(Medium::Disks(disks))) => disks,
-        Ok(Some(Medium::Memory)) if !id.is_local() => BTreeSet::new(),
-        Ok(_) => [domain.to_owned()].into(),
+        Ok(Some(medium)) if !medium.disks.is_empty() || !id.is_local() => medium,
+        Ok(_) => as_named,
         Err(error) => {
             tracing::warn!(%error, backend = %id, "cannot find the physical disk");
-            [domain.to_owned()].into()
+            as_named
         }
     }
 }
@@ -53,7 +53,7 @@ impl DiskWatcher {
     pub fn update(&mut self, target: usize) {
         let now = (target, self.locations());
         if now != self.seen {
-            let disks = |one: &Location| disks_of(&one.id, &one.domain, one.path.as_deref());
+            let disks = |one: &Location| medium_of(&one.id, &one.domain, one.path.as_deref()).disks;
             let all: Vec<_> = now.1.iter().map(|one| (one.domain.as_str(), disks(one))).collect();
             self.registry.fleet().write().set_shared_disks(merge(&all, target));
             self.seen = now;
