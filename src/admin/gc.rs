@@ -4,18 +4,19 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::EventKind;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
 use crate::replication::{CollectMode, Collected};
 use crate::store::{CollectReport, space_reserve};
 use crate::types::BackendId;
 use crate::types::error::{Result, busy, failed, usage};
-use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
 use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::workers::restore_points::RestorePointKeeper;
+use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CollectGarbage>()];
 
@@ -55,6 +56,13 @@ pub(crate) fn gc(
     // A begun point is completed first, so that `--no-grace` removes it too.
     volume.vfs.restore_points.finish().map_err(failed)?;
     let keeper = RestorePointKeeper::new(volume);
+    if request.abandon_whole {
+        abandon_whole_points(volume, &ids)?;
+    }
+    if run {
+        keeper.end_whole_points_if_off()?;
+        volume.advance_whole_points();
+    }
     let removed_restore_points = if request.no_grace { keeper.remove_all()? } else { 0 };
     if run {
         keeper.remove_expired()?;
@@ -90,6 +98,20 @@ pub(crate) fn gc(
         locations,
         removed_restore_points,
     })
+}
+
+/// Lets the passes delete what only the last whole states of these backends need.
+fn abandon_whole_points(volume: &Volume, ids: &[BackendId]) -> Result<()> {
+    for id in ids {
+        if id.is_local() {
+            return Err(usage("only a backend has a whole state; name one with --backend"));
+        }
+        if volume.whole_points.abandon(id).map_err(failed)? {
+            let detail = "its last whole state was abandoned";
+            record_event(volume, EventKind::SettingChanged, id.as_str(), detail);
+        }
+    }
+    Ok(())
 }
 
 /// Reports the listing of a backend, and then the deletions there.

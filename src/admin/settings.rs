@@ -40,11 +40,13 @@ impl Operation for SetSettings {
                 record_event(volume, EventKind::SettingChanged, &key, value);
             }
         }
-        let contents = match policy.as_str() {
+        let change = match policy.as_str() {
             "" => None,
-            text => Some(rules::set_volume(volume, text, progress)?.contents),
+            text => Some(rules::set_volume(volume, text, progress)?),
         };
-        Ok(ChangedSettings { settings: current(volume)?, contents, at_next_mount })
+        let contents = change.as_ref().map(|change| change.contents);
+        let warning = change.and_then(|change| change.warning);
+        Ok(ChangedSettings { settings: current(volume)?, contents, at_next_mount, warning })
     }
 }
 

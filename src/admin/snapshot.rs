@@ -237,9 +237,10 @@ impl Operation for RestoreSnapshot {
                 RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
             if let Some(first) = done.lost.first() {
                 return Err(damaged(format!(
-                    "{} was restored without {} whose content is no longer stored, such as {first}",
+                    "{} was restored without {}, such as {first}: {}",
                     done.path,
-                    counted(done.lost_files, "file", "files")
+                    counted(done.lost_files, "file", "files"),
+                    done.omission()
                 )));
             }
             let RestoredPath { path, files, directories, bytes, .. } = done;

@@ -149,9 +149,11 @@ fn set(
             };
             output.lines(change, &[text]);
             note_unknown(&change.unknown_backends, output);
+            change.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
         }
         PolicyChange::Volume(change) => {
             output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
+            change.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
             if let Some(policy) = &change.root_policy {
                 output.note(&format!(
                     "a rule on / overrides it, so files get {policy}; remove that rule with {}",

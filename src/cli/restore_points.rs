@@ -209,10 +209,13 @@ pub(super) fn restore_outcome(done: &RestoredPath) -> Result<()> {
     if done.lost_files == 0 {
         return Ok(());
     }
+    let hint = match done.unreachable_files {
+        0 => "look for them in a backup",
+        _ => "attach that backend, and restore again",
+    };
     Err(damaged(format!(
-        "the content of {} is no longer stored; everything else was restored\n  {}\nhint: look for \
-         them in a backup",
-        counted(done.lost_files, "file", "files"),
+        "{}; everything else was restored\n  {}\nhint: {hint}",
+        done.omission(),
         done.lost.join("\n  ")
     )))
 }

@@ -165,6 +165,9 @@ impl Daemon {
             let pending = volume.replicator.progress().pending;
             tracing::warn!(pending, "replication is incomplete; the next mount resumes it");
         }
+        if drained.is_ok() {
+            volume.advance_whole_points();
+        }
         volume.events.emit(EventKind::Unmount, &at, "");
         let closed = volume.close();
         cluster.into_iter().for_each(ClusterService::end);

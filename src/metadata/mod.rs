@@ -34,6 +34,7 @@ pub(crate) mod tests;
 
 pub(crate) use self::catalog::contents::Catalog;
 pub(crate) use self::catalog::coverage::Holders;
+pub(crate) use self::catalog::fallbacks::Fallbacks;
 pub(crate) use self::catalog::notes::Note;
 #[cfg(test)]
 pub(crate) use self::catalog::notes::NoteRecord;
@@ -43,6 +44,7 @@ pub use self::catalog::policy_set::{KeepStrictest, merge_policies};
 pub use self::catalog::references::ContentCommit;
 pub(crate) use self::catalog::staged::StagedRows;
 pub use self::catalog::stats::Stats;
+pub(crate) use self::catalog::volume_facts::VolumeFacts;
 pub use self::checkpoint::change::Change;
 pub use self::checkpoint::dirty_marks::MarkToken;
 pub(crate) use self::database::Database;
@@ -95,6 +97,11 @@ pub use self::records::{
 };
 pub(crate) use self::restore_points::browse::Views;
 pub(crate) use self::restore_points::browsing::RESTORE_POINTS_FOLDER;
+pub(crate) use self::restore_points::census::FileCounts;
 pub(crate) use self::restore_points::deltas::{DeltaRows, MAX_DELTA_CHAIN, VersionDelta};
 pub(crate) use self::restore_points::manage::RestorePoints;
-pub(crate) use self::restore_points::records::{AUTOMATIC, PointKind, RestorePoint};
+pub(crate) use self::restore_points::needed::Need;
+pub(crate) use self::restore_points::records::{
+    AUTOMATIC, PointKind, Points, RestorePoint, WholeMark,
+};
+pub(crate) use self::restore_points::sources::{Availability, Sources};

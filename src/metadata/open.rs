@@ -6,11 +6,13 @@ use std::sync::Arc;
 use super::catalog::backends::BackendRows;
 use super::catalog::contents::Catalog;
 use super::catalog::coverage_store::Holdings;
+use super::catalog::fallbacks::Fallbacks;
 use super::catalog::notes::Notes;
 use super::catalog::pins::PinIndexes;
 use super::catalog::policies::PolicyRows;
 use super::catalog::staged::StagedRows;
 use super::catalog::stats::StatsDelta;
+use super::catalog::volume_facts::VolumeFacts;
 use super::checkpoint::apply::TreeUpdater;
 use super::checkpoint::dirty_marks;
 use super::checkpoint::dirty_marks::DirtyMarks;
@@ -36,9 +38,12 @@ use super::namespace::xattrs::XattrEditor;
 use super::records::encode;
 use super::restore_points::browse::Views;
 use super::restore_points::capture::capture_versions;
+use super::restore_points::census::PointCensus;
 use super::restore_points::deltas::DeltaRows;
 use super::restore_points::manage::RestorePoints;
+use super::restore_points::needed::NeededContents;
 use super::restore_points::sweep::Versions;
+use super::restore_points::whole::WholeRows;
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// A volume's POSIX tree and catalog, stored in an [`Engine`].
@@ -68,6 +73,11 @@ pub struct Namespace {
     pub(crate) points: Arc<RestorePoints>,
     pub(crate) deltas: Arc<DeltaRows>,
     pub(crate) versions: Arc<Versions>,
+    pub(crate) whole: Arc<WholeRows>,
+    pub(crate) needed: Arc<NeededContents>,
+    pub(crate) census: Arc<PointCensus>,
+    pub(crate) fallbacks: Arc<Fallbacks>,
+    pub(crate) facts: Arc<VolumeFacts>,
     pub(crate) snapshots: Arc<SnapshotTrees>,
     pub(crate) marks: Arc<DirtyMarks>,
     pub(crate) loader: Arc<Loader>,
@@ -118,6 +128,11 @@ impl Namespace {
             updater: TreeUpdater::new(&db, &notes, &quota, &points, &loader),
             journal: RecordSource::new(&db, &notes),
             fsck: Fsck::new(&db, &repairer, &snapshots),
+            whole: WholeRows::new(&db, &versions, &deltas),
+            needed: NeededContents::new(&db, &versions, &deltas),
+            census: PointCensus::new(&db, &versions, &deltas),
+            fallbacks: Fallbacks::new(&db),
+            facts: VolumeFacts::new(&db),
             events,
             versions,
             deltas,

@@ -21,6 +21,7 @@ mod fetch;
 mod follow;
 mod gc;
 mod history;
+mod history_data;
 mod journal;
 pub mod loss;
 pub mod machine;
@@ -67,6 +68,9 @@ pub(crate) use self::history::{
     BackendList, BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Tombstone,
     Version, VolumeSummary,
 };
+pub(crate) use self::history_data::evacuation::{Evacuation, VersionTally};
+pub(crate) use self::history_data::retention::Retention;
+pub(crate) use self::history_data::whole::{WHOLE_POINT_ALARM, WholePoints};
 #[cfg(any(test, fuzzing))]
 pub use self::journal::fuzz::fuzz_journal;
 pub(crate) use self::journal::patches::{PATCH_FILE, SavedPatches};
@@ -93,7 +97,7 @@ pub(crate) use self::recovery::load::{
 };
 pub(crate) use self::recovery::pending::PendingRollback;
 pub(crate) use self::recovery::rollback::{
-    ContentName, names_of_contents, remove_unsent, restore_fallback,
+    ContentName, may_be_acknowledged, names_of_contents, remove_unsent, restore_fallback,
 };
 pub use self::recovery::rollback::{NamedFiles, Unsent};
 pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover, read_newest_manifest};

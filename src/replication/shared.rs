@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use parking_lot::Mutex;
+
 use super::backend::calls::BackendCalls;
 use super::backend::registry::Registry;
 use super::error::ReplicationError;
@@ -18,6 +20,7 @@ use super::send::evidence::Evidence;
 use super::send::memory_budget::{MemoryBudget, Share};
 use super::send::streaming::StreamingUploads;
 use super::send::waiters::Waiters;
+use crate::metadata::MetadataError;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState};
 use crate::runtime::Clock;
 use crate::types::{BackendId, Cid};
@@ -48,9 +51,19 @@ pub(super) struct Shared {
     /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
     pub streaming_uploads: StreamingUploads,
+    /// The unreferenced contents that are being uploaded, which no queue shows.
+    pub unqueued_uploads: Mutex<Vec<Cid>>,
 }
 
 impl Shared {
+    /// Lets a recovery know that a write may be missing although it was acknowledged.
+    pub fn note_unreplicated_acknowledgement(&self) -> std::result::Result<(), MetadataError> {
+        if self.registry.write_refusal().is_some() {
+            return Ok(());
+        }
+        self.namespace.facts.note_unreplicated_acknowledgement(self.clock.now())
+    }
+
     pub fn new(
         namespace: Arc<Namespace>,
         fetcher: Arc<Fetcher>,
@@ -86,6 +99,7 @@ impl Shared {
             evidence: Arc::default(),
             memory_budget,
             streaming_uploads: StreamingUploads::default(),
+            unqueued_uploads: Mutex::default(),
         }
     }
 

@@ -234,6 +234,11 @@ metrics! {
         "cairn_replication_ahead_blocks", "Blocks requested by prefetching";
     replication_read_bytes: Family<BackendName, Counter> = Family::default(),
         "cairn_replication_read_bytes", "Bytes of verified blocks read, by backend";
+    replication_whole_time: Family<BackendName, Gauge> = Family::default(),
+        "cairn_replication_whole_timestamp_seconds",
+        "Unix time of the last state that a backend restores in full, or 0 if it has none";
+    replication_waiting_files: Family<BackendName, Gauge> = Family::default(),
+        "cairn_replication_lacking_files", "Present files of which a backend has no copy";
     pub replication_hedges_sent: Counter = Counter::default(),
         "cairn_replication_hedges", "Hedged reads sent because the first backend was slow";
     pub replication_hedges_won: Counter = Counter::default(),
@@ -326,6 +331,18 @@ impl Metrics {
     pub fn backend_read(&self, backend: &str, bytes: u64) {
         let name = BackendName { backend: backend.to_owned() };
         self.replication_read_bytes.get_or_create(&name).inc_by(bytes);
+    }
+
+    /// Removes the gauges of [`Self::backend_coverage`], so that those of removed backends end.
+    pub(crate) fn clear_backend_coverage(&self) {
+        self.replication_whole_time.clear();
+        self.replication_waiting_files.clear();
+    }
+
+    pub(crate) fn backend_coverage(&self, backend: &str, whole_time_s: i64, lacking_files: i64) {
+        let name = BackendName { backend: backend.to_owned() };
+        self.replication_whole_time.get_or_create(&name).set(whole_time_s);
+        self.replication_waiting_files.get_or_create(&name).set(lacking_files);
     }
 
     /// Counts block bytes downloaded from a backend.

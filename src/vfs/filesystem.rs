@@ -185,7 +185,7 @@ impl Vfs {
     /// Fails if a commit fails, or with `BelowLevel` if a level is not reached and the policy says
     /// to fail.
     pub fn sync(&self, ino: Ino, progress: &mut dyn FnMut(u64, u64)) -> Result<WriteResult> {
-        self.syncs.sync_with(ino, Patience::FromStart, progress)
+        self.syncs.sync_with(ino, Patience::FromStart, &|| (), progress)
     }
 
     /// Returns the number of open file handles.

@@ -37,7 +37,7 @@ mod write;
 pub(crate) use self::active::{ActiveVfs, SHARED_TTL};
 pub use self::block_index::EngineIndex;
 pub use self::cache::kernel::KernelCache;
-pub(crate) use self::cut::{BurstSign, Cut, MassChange};
+pub(crate) use self::cut::{BurstSign, Cut};
 pub use self::error::{Errno, VfsError};
 pub use self::filesystem::{FileInfo, Vfs};
 #[cfg(any(test, fuzzing))]

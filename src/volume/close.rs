@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::handle::Volume;
 use crate::replication::Progress;
 use crate::runtime::{Shutdown, failpoint};
-use crate::types::error::{Failure, failed};
+use crate::types::error::{Failure, Result, failed};
 
 /// How long `close` waits for the final checkpoint to reach the backends. The next open resumes an
 /// unfinished upload.
@@ -31,6 +31,24 @@ impl Volume {
             return Ok(self.replicator.progress().pending == 0);
         }
         Ok(self.replicator.drain(deadline, progress))
+    }
+
+    /// Makes the present state the whole point of each backend that has all of it. The next
+    /// checkpoint records that. After a failure, those backends keep their earlier whole points.
+    pub(crate) fn advance_whole_points(&self) {
+        let advance = || -> Result<()> {
+            if self.restore_points.interval().is_none()
+                || self.vfs.is_read_only()
+                || !self.whole_points.has_caught_up_backend().map_err(failed)?
+            {
+                return Ok(());
+            }
+            self.vfs.restore_points.ensure_current().map_err(failed)?;
+            self.whole_points.advance_now().map_err(failed)
+        };
+        if let Err(error) = advance() {
+            tracing::warn!(%error, "cannot advance the last whole state of the backends");
+        }
     }
 
     /// Commits all changes, writes a final checkpoint and shuts down. Pending replication stays in
@@ -79,6 +97,7 @@ impl Volume {
             replicator,
             checkpointer,
             collector,
+            whole_points,
             evictor,
             vfs,
             paths,
@@ -91,7 +110,7 @@ impl Volume {
         replicator.stop();
         checkpointer.retire();
         drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
-        drop((paths, follower));
+        drop((paths, follower, whole_points));
         // Wait for the background threads to exit, so that the engine's files are released.
         let pause = Shutdown::default();
         for _ in 0..200 {

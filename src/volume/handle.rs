@@ -14,6 +14,7 @@ use crate::config::{Config, MemoryPlan, RestorePointsConfig, Upkeep};
 use crate::metadata::{EventKind, EventLog, History, Namespace, PathFinder};
 use crate::replication::{
     BackendCollector, Checkpointer, Events, Evictor, Follower, Policy, Registry, Replicator,
+    WholePoints,
 };
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::LocalStore;
@@ -40,6 +41,7 @@ pub struct Volume {
     pub(crate) checkpointer: Arc<Checkpointer>,
     /// Garbage collector for the backends.
     pub(crate) collector: Arc<BackendCollector>,
+    pub(crate) whole_points: Arc<WholePoints>,
     /// Evicts blocks when the local store is a cache.
     pub(crate) evictor: Arc<Evictor>,
     pub(crate) vfs: Arc<Vfs>,

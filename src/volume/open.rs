@@ -27,7 +27,7 @@ use crate::backends::journal::vote::Term;
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{EventLog, History, PathFinder};
-use crate::replication::{BackendCollector, Events, Evictor, Registry};
+use crate::replication::{BackendCollector, Events, Evictor, Registry, WholePoints};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::space_reserve;
 use crate::types::error::{ErrorCode, Failure, Result, busy, failed, usage};
@@ -130,6 +130,8 @@ impl Volume {
             identity.id,
         ));
         let evictor = Arc::new(Evictor::new(&replicator, Arc::clone(&store)));
+        let whole_points =
+            Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));
         let volume = Self {
             dir: dir.to_owned(),
             identity,
@@ -149,6 +151,7 @@ impl Volume {
             replicator,
             checkpointer,
             collector,
+            whole_points,
             evictor,
             vfs,
             events,

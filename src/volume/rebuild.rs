@@ -13,6 +13,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::identity::{Identity, Lock};
+use super::recovery::whole;
 use crate::backends::BackendSpec;
 use crate::config::{Config, Settings};
 use crate::content::{Profile, inline_block, is_self_contained};
@@ -141,7 +142,7 @@ impl Stage {
             Err(error) => failure = Some(error),
         })?;
         failure.map_or(Ok(()), Err)?;
-        let mut recovered = loaded.check(new, survey)?;
+        let (mut recovered, has_undone_acknowledged) = loaded.check(new, survey)?;
         if recovered.unsent.missing.count > 0 {
             let index = index_of(new);
             let is_cached = |root: &Cid| Ok(index.get(root)?.is_some());
@@ -162,6 +163,7 @@ impl Stage {
             let event = EventRecord::new(SystemClock.now(), EventKind::WriteLost, subject);
             new.append_event(&event.detail(detail))?;
         }
+        whole::hold_if_mixed(new, survey, &recovered.unsent, has_undone_acknowledged)?;
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
         merged.store(new)?;

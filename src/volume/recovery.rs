@@ -2,6 +2,7 @@
 
 mod fit;
 pub(super) mod unfinished;
+pub(crate) mod whole;
 mod wrong_source;
 
 use std::cell::Cell;
@@ -11,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::whole::{Gaps, Wanted, Wholeness};
 use super::backend::connect::{PACK_INDEX_DIR, open_backend, open_backend_with};
 use super::backend::keys::{self, Ask};
 use super::create::write_settings;
@@ -28,8 +30,8 @@ use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
-    BlockCheck, NamedFiles, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
-    VolumeSummary, choose_volume, load_newest, recover_events, remove_unsent, unreadable,
+    BlockCheck, NamedFiles, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Unsent,
+    Version, VolumeSummary, choose_volume, load_newest, recover_events, remove_unsent, unreadable,
     volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
@@ -73,6 +75,7 @@ pub(crate) struct Recovery {
     pub settings: RestoredSettings,
     /// Number of diverged heads that were not loaded.
     pub conflicts: usize,
+    pub wholeness: Wholeness,
 }
 
 impl Recovery {
@@ -133,7 +136,12 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
-pub(crate) fn recover(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Recovery> {
+pub(crate) fn recover(
+    dir: &Path,
+    options: &RecoverOptions,
+    wanted: Wanted,
+    ask: Ask<'_>,
+) -> Result<Recovery> {
     check_local(&options.local, LocalRole::Replica, 1)?;
     let lock = unfinished::begin(dir)?;
     // Anyone who knows a public key can make a keyring that its private key opens.
@@ -144,7 +152,8 @@ pub(crate) fn recover(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Res
             .update(|used| used || matches!(credential, Some(Credential::Identities(_))));
         Ok(credential)
     };
-    let (mut recovery, specs, saved) = unfinished::resumable(dir, || load(dir, options, &ask))?;
+    let (mut recovery, specs, saved) =
+        unfinished::resumable(dir, || load(dir, options, wanted, &ask))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
@@ -196,6 +205,7 @@ pub(crate) fn complete_folder(
         tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
         volume.namespace.journal.note_covered(&Version::of(manifest)).map_err(failed)?;
         volume.namespace.engine().persist().map_err(failed)?;
+        volume.vfs.write.committer.stop();
         volume.stop();
         return Ok(conflicts);
     }
@@ -287,6 +297,7 @@ impl Discovered {
 fn load(
     dir: &Path,
     options: &RecoverOptions,
+    wanted: Wanted,
     ask: Ask<'_>,
 ) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>)> {
     let mut found = Discovered::from(dir, options, ask)?;
@@ -301,7 +312,7 @@ fn load(
     let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
-    let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
+    let (recovered, has_undone_acknowledged) = loaded.check(&namespace, &survey).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
     let lost_changes = lost_changes.map(|inodes| files_among(&namespace, &inodes));
     let lost_changes = lost_changes.transpose().map_err(failed)?;
@@ -320,6 +331,12 @@ fn load(
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
     let unreadable = unreadable(&namespace, &reachable).map_err(failed)?;
+    let gaps = Gaps {
+        has_undone_changes: recovered.unsent != Unsent::default(),
+        has_undone_acknowledged,
+        has_unreadable_files: unreadable.files > 0,
+    };
+    let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
     namespace
         .holdings
         .save_coverage()
@@ -344,6 +361,7 @@ fn load(
         unreachable,
         settings,
         conflicts: 0,
+        wholeness,
     };
     Ok((recovery, backends.specs, saved))
 }
@@ -563,6 +581,6 @@ impl Volume {
     /// # Errors
     /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
     pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
-        Ok(recover(dir, options, &keys::from_environment).map(|recovery| recovery.recovered)?)
+        Ok(recover(dir, options, Wanted::Newest, &keys::from_environment)?.recovered)
     }
 }

@@ -47,6 +47,7 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
         Ledger::delete(&volume.dir)?;
         Transition::Adopting.begin(&volume.dir, folder)?;
     }
+    volume.namespace.facts.note_adoption().map_err(failed)?;
     // The directories above a new volume must be durable too.
     Folder::open(&volume.dir).and_then(|dir| dir.sync()).map_err(cannot("sync", &volume.dir))?;
     failpoint::reach("adopt.begun");

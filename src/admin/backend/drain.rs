@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::pace_suffix;
+use crate::admin::ticking::with_ticks;
 use crate::metadata::EventKind;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
@@ -13,8 +14,9 @@ use crate::protocol::operations::backend::migration::{
 };
 use crate::protocol::operations::pins::BackendTotals;
 use crate::replication::machine::{Content, Job, Places, Plan, forecast};
+use crate::replication::{Evacuation, VersionTally};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
-use crate::types::{BackendId, counted};
+use crate::types::{BackendId, ByteSize, counted};
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
@@ -131,10 +133,35 @@ pub(crate) fn set_draining(
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);
     if wait && !stop {
         wait_until_empty(volume, &id, client, progress)?;
+        move_versions(volume, &id, progress)?;
         record_event(volume, EventKind::BackendDrained, id.as_str(), "");
     }
     let eta = volume.replicator.pace().filter(|_| !stop).map(|(_, left)| left.as_secs());
     Ok(DrainReport { draining: !stop, copies_left: replica_count(volume, &id), eta_s: eta, id })
+}
+
+/// Describes the earlier versions that only one backend has, if there are any.
+pub(super) fn describe_versions(tally: VersionTally) -> Option<String> {
+    (tally.versions > 0).then(|| {
+        let versions = counted(tally.versions, "earlier version", "earlier versions");
+        format!("the only copy of {versions} in restore points ({})", ByteSize(tally.bytes))
+    })
+}
+
+/// Copies what the restore points need off a backend that no present file needs.
+fn move_versions(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<()> {
+    let work = || Evacuation::new(&volume.replicator).run(id, None);
+    let left = with_ticks(work, || {
+        let what = format!("waiting: the data of restore points is being moved off {id}");
+        progress(ProgressReport { what, done: 0, total: None });
+    })?;
+
+    let Some(left) = describe_versions(left.map_err(failed)?) else { return Ok(()) };
+    let text = format!(
+        "{id} still has {left}; the drain continues once it is reachable and another location has \
+         room, and `cairn backend remove {id} --force` abandons them"
+    );
+    Err(Error::new(ErrorCode::Degraded, text))
 }
 
 fn replica_count(volume: &Volume, id: &BackendId) -> u64 {

@@ -151,6 +151,7 @@ impl Ejector<'_> {
             let changes = volume.vfs.changes();
             volume.vfs.commit_all().map_err(failed)?;
             self.copy_files(progress)?;
+            volume.advance_whole_points();
             self.copy_metadata()?;
             if volume.vfs.changes() == changes {
                 break;

@@ -13,8 +13,8 @@ use crate::protocol::operations::backend::heal::{
     AffectedPath, BackendHealEstimate, HealCost, HealEstimate, LossReport, LossTally,
     PlacementRejection, SimulateLoss,
 };
-use crate::replication::Policy;
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
+use crate::replication::{Evacuation, Policy};
 use crate::types::error::{Result, busy, failed};
 use crate::types::{BackendId, Cid, Ino};
 use crate::volume::Volume;
@@ -61,7 +61,12 @@ impl Operation for SimulateLoss {
         }
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
         let (paths, searched_all) = paths(volume, &affected)?;
-        Ok(response(volume, &gone, &loss, &files, &paths, searched_all))
+        let versions = Evacuation::new(&volume.replicator).only_at(&gone).map_err(failed)?;
+        Ok(LossReport {
+            lost_versions: versions.versions,
+            lost_version_bytes: versions.bytes,
+            ..response(volume, &gone, &loss, &files, &paths, searched_all)
+        })
     }
 }
 
@@ -207,6 +212,8 @@ fn response(
         lost_before: tally(&loss.lost_before, files.lost_before),
         below_min: tally(&loss.below_min, files.below_min),
         below_target: tally(&loss.below_target, files.below_target),
+        lost_versions: 0,
+        lost_version_bytes: 0,
         heal: HealEstimate {
             copies,
             bytes,

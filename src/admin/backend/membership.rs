@@ -1,16 +1,18 @@
 //! Adds, reconfigures and removes backends, and adopts data that a backend already holds.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::shares::{self, Shares};
 use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::some_of;
 use crate::archive::Shelf;
+use crate::backends::peer::members::node_of;
 use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind};
@@ -21,7 +23,7 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::replication::loss::Harm;
 use crate::replication::machine::{Member, Standing};
-use crate::replication::{BackendNote, BlockSource, block_of_folder};
+use crate::replication::{BackendNote, BlockSource, Evacuation, block_of_folder};
 use crate::types::error::{Error, Result, busy, failed, not_found, usage};
 use crate::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
 use crate::volume::backend::membership::{Membership, clear_backend_records};
@@ -60,8 +62,11 @@ impl Operation for AddBackend {
 /// Adds the backend at `url`. Fails if the volume already has it.
 pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<AddedBackend> {
     let disk = super::rotation::prepare(volume, url, None)?;
-    match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), mountpoint)? {
+    let earlier = Shares::of(volume);
+    match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), None, mountpoint)? {
         Addition::Done(mut added) => {
+            let warning = shares::warning_since(volume, &earlier);
+            added.notes.extend(warning.map(|warning| format!("warning: {warning}")));
             added.notes.extend(disk.map(|disk| shared_path_note(&disk.earlier)));
             Ok(added)
         }
@@ -89,19 +94,76 @@ fn shared_path_note(earlier: &BackendSpec) -> String {
 /// Adds the backends of a mount command that the volume does not have yet.
 pub(crate) fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOptions) -> Result<()> {
     let volume = Volume::start(dir, &VolumeMode::default(), start)?;
+    let earlier = Shares::of(&volume);
     let added = urls.iter().try_for_each(|url| {
-        if let Addition::Known(id) = try_add(&volume, url, None)? {
+        if let Addition::Known(id) = try_add(&volume, url, None, None)? {
             (start.notify)(&format!(
                 "{url} is already the volume's backend \"{id}\"; its settings are unchanged"
             ));
         }
         Ok(())
     });
+    if let Some(warning) = shares::warning_since(&volume, &earlier) {
+        (start.notify)(&format!("warning: {warning}"));
+    }
     volume.close()?;
     added
 }
 
-fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition> {
+fn complete_setting() -> BTreeMap<String, String> {
+    [("complete".to_owned(), "1".to_owned())].into()
+}
+
+/// Adds `complete=1` to a new backend of an adopted folder, and to the successor of a complete one,
+/// unless its URL says otherwise.
+fn with_completeness(
+    volume: &Volume,
+    spec: BackendSpec,
+    replaced: Option<&BackendId>,
+) -> Result<BackendSpec> {
+    let places = volume.registry.places();
+    let is_complete = match replaced {
+        Some(id) => places.number(id).is_some_and(|number| places.complete.contains(&number)),
+        None => volume.namespace.facts.is_adopted().map_err(failed)?,
+    };
+    if !is_complete
+        || spec.options().complete.is_some()
+        || spec.is_read_only()
+        || spec.is_removable()
+    {
+        return Ok(spec);
+    }
+    spec.with(&complete_setting()).map_err(usage)
+}
+
+/// Sets `complete=1` on the backends that the one `added` has turned into shares, if the volume is an
+/// adopted folder or is growing into a cluster.
+fn keep_complete(
+    volume: &Volume,
+    added: &BackendSpec,
+    earlier: &Shares,
+    mountpoint: Option<&Path>,
+) -> Result<()> {
+    if node_of(&added.url).is_none() && !volume.namespace.facts.is_adopted().map_err(failed)? {
+        return Ok(());
+    }
+    let shares = Shares::of(volume);
+    for spec in volume.registry.specs() {
+        let is_new_share = shares.since(earlier).any(|id| *id == spec.id);
+        if is_new_share && spec.id != added.id && spec.options().complete.is_none() {
+            change_settings(volume, spec.id, complete_setting(), mountpoint)?;
+        }
+    }
+    Ok(())
+}
+
+/// `replaced` is the backend whose place the new one takes.
+fn try_add(
+    volume: &Volume,
+    url: &str,
+    replaced: Option<&BackendId>,
+    mountpoint: Option<&Path>,
+) -> Result<Addition> {
     let known = volume.registry.specs();
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
     // Of the disks that take turns at one path, the one that is plugged in is meant.
@@ -143,7 +205,8 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         note.store(&volume.namespace, &twin.id).map_err(failed)?;
         return relocate(volume, &twin.moved_to(&wanted), mountpoint).map(Addition::Done);
     }
-    let spec = spec?.pinned_if_removable(opened.id());
+    let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
+    let earlier = Shares::of(volume);
     {
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -160,6 +223,9 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
         let opened = wrap_backend(volume, opened, &spec);
         volume.registry.add(spec.clone(), BackendRecord::default(), Ok(opened));
+    }
+    if replaced.is_none() {
+        keep_complete(volume, &spec, &earlier, mountpoint)?;
     }
     volume.replicator.look_at_space();
     // The last checkpoint may need patches that only the journals of the other backends have.
@@ -234,81 +300,94 @@ fn unchanged(error: BackendError) -> Error {
 }
 
 impl Operation for SetBackend {
-    /// If the backend cannot be opened with the new settings, nothing changes, unless it was
-    /// already unreachable.
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<ChangedBackend> {
         let id = known_backend(volume, &self.id)?;
-        let _membership_lock = volume.registry.arrange();
-        let mut specs = volume.registry.specs();
-        let Some(spec) = specs.iter_mut().find(|spec| spec.id == id) else {
-            return Err(not_found(format!("backend `{id}` was removed by another request")));
-        };
-        let changed = spec.with(&self.values).map_err(usage)?;
-        let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
-        // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
-        let converts = changed.is_encrypted()
-            && (!spec.is_encrypted() || self.values.contains_key("encrypt") && changed == *spec);
-        if changed == *spec && !converts {
-            return Ok(ChangedBackend {
-                id,
-                url: changed.url,
-                changed: Vec::new(),
-                contents_considered: None,
-            });
-        }
-        // Opening must not write to a backend that the user made read-only.
-        let read_only =
-            volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
-        let read_only = read_only || volume.registry.write_refusal().is_some();
-        let wanted = if read_only { changed.read_only() } else { changed.clone() };
-        let changes_lock = self.values.keys().any(|key| key.starts_with("lock"));
-        if changes_lock && let Some(lock) = object_lock(&wanted).map_err(failed)? {
-            volume.bridge.block_on(lock.test()).map_err(unchanged)?;
-        }
-        if converts && wanted.is_read_only() {
-            return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
-        } else if converts {
-            super::encryption::start_conversion(volume, &changed)?;
-        }
-        let unencrypted =
-            volume.registry.get(&id).filter(|_| converts).map(|old| Arc::downgrade(&old));
-        let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
-            Err(error) if volume.registry.get(&id).is_some() => return Err(unchanged(error)),
-            opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
-        };
-        spec.clone_from(&changed);
-        Config::set_backends(&volume.dir, &specs).map_err(failed)?;
-        volume.registry.change(changed.clone(), opened);
-        if let Some(handle) = &unencrypted {
-            super::encryption::await_uploads(volume, handle);
-        }
-        if changes_lock {
-            // This starts the renewal.
-            volume.replicator.look_at_space();
-        }
-        let keys: Vec<String> = self.values.into_keys().collect();
-        for key in &keys {
-            // Record only the key: a value may reveal where a secret is stored, and events are kept
-            // for a long time.
-            record_event(volume, EventKind::SettingChanged, id.as_str(), key);
-        }
-        let contents = volume.replicator.replan().map_err(failed)?;
-        Ok(ChangedBackend {
-            id,
-            url: changed.url,
-            changed: keys,
-            contents_considered: Some(contents),
-        })
+        let earlier = Shares::of(volume);
+        let changed = change_settings(volume, id, self.values, mountpoint)?;
+        Ok(ChangedBackend { warning: shares::warning_since(volume, &earlier), ..changed })
     }
 }
 
-/// Returns the id of the backend at `url`, adding it if necessary.
+/// If the backend cannot be opened with the new settings, nothing changes, unless it was already
+/// unreachable.
+fn change_settings(
+    volume: &Volume,
+    id: BackendId,
+    values: BTreeMap<String, String>,
+    mountpoint: Option<&Path>,
+) -> Result<ChangedBackend> {
+    let _membership_lock = volume.registry.arrange();
+    let mut specs = volume.registry.specs();
+    let Some(spec) = specs.iter_mut().find(|spec| spec.id == id) else {
+        return Err(not_found(format!("backend `{id}` was removed by another request")));
+    };
+    let changed = spec.with(&values).map_err(usage)?;
+    let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
+    // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
+    let converts = changed.is_encrypted()
+        && (!spec.is_encrypted() || values.contains_key("encrypt") && changed == *spec);
+    if changed == *spec && !converts {
+        return Ok(ChangedBackend {
+            id,
+            url: changed.url,
+            changed: Vec::new(),
+            contents_considered: None,
+            warning: None,
+        });
+    }
+    // Opening must not write to a backend that the user made read-only.
+    let read_only =
+        volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
+    let read_only = read_only || volume.registry.write_refusal().is_some();
+    let wanted = if read_only { changed.read_only() } else { changed.clone() };
+    let changes_lock = values.keys().any(|key| key.starts_with("lock"));
+    if changes_lock && let Some(lock) = object_lock(&wanted).map_err(failed)? {
+        volume.bridge.block_on(lock.test()).map_err(unchanged)?;
+    }
+    if converts && wanted.is_read_only() {
+        return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
+    } else if converts {
+        super::encryption::start_conversion(volume, &changed)?;
+    }
+    let unencrypted = volume.registry.get(&id).filter(|_| converts).map(|old| Arc::downgrade(&old));
+    let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
+        Err(error) if volume.registry.get(&id).is_some() => return Err(unchanged(error)),
+        opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
+    };
+    spec.clone_from(&changed);
+    Config::set_backends(&volume.dir, &specs).map_err(failed)?;
+    volume.registry.change(changed.clone(), opened);
+    if let Some(handle) = &unencrypted {
+        super::encryption::await_uploads(volume, handle);
+    }
+    if changes_lock {
+        // This starts the renewal.
+        volume.replicator.look_at_space();
+    }
+    let keys: Vec<String> = values.into_keys().collect();
+    for key in &keys {
+        // Record only the key: a value may reveal where a secret is stored, and events are kept
+        // for a long time.
+        record_event(volume, EventKind::SettingChanged, id.as_str(), key);
+    }
+    let contents = volume.replicator.replan().map_err(failed)?;
+    Ok(ChangedBackend {
+        id,
+        url: changed.url,
+        changed: keys,
+        contents_considered: Some(contents),
+        warning: None,
+    })
+}
+
+/// Returns the id of the backend at `url`, adding it as the successor of `replaced` if necessary.
 pub(super) fn add_or_known(
     volume: &Volume,
     url: &str,
+    replaced: &BackendId,
     mountpoint: Option<&Path>,
 ) -> Result<BackendId> {
-    match try_add(volume, url, mountpoint)? {
+    match try_add(volume, url, Some(replaced), mountpoint)? {
         Addition::Done(added) => Ok(added.id),
         Addition::Known(id) => Ok(id),
     }
@@ -386,6 +465,16 @@ impl Operation for RemoveBackend {
                 counted(last_copies, "file", "files")
             )));
         }
+
+        let versions = Evacuation::new(&volume.replicator).only_at(std::slice::from_ref(&id));
+        let versions = versions.map_err(failed)?;
+        if let Some(held) = super::drain::describe_versions(versions).filter(|_| !force) {
+            return Err(busy(format!(
+                "backend `{id}` holds {held}; move them first (`cairn backend drain {id} --wait`), \
+                 or use --force to abandon them"
+            )));
+        }
+
         Membership::new(volume).forget(&id)?;
         let editor = NameEditor::new(mountpoint.map(std::path::Path::to_owned));
         RecoveryWorker::new(volume).attempt(&|file| editor.remove_found(volume, file));
@@ -396,6 +485,7 @@ impl Operation for RemoveBackend {
             last_copies_given_up: last_copies,
             given_up_paths: paths,
             given_up_cids: cids,
+            given_up_versions: versions.versions,
         })
     }
 }

@@ -16,6 +16,7 @@ use crate::protocol::operations::backend::migration::{
     Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend, plain_reason,
 };
 use crate::protocol::operations::status::report::Move;
+use crate::replication::Evacuation;
 use crate::replication::machine::MoveReport;
 use crate::runtime::failpoint;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
@@ -144,7 +145,7 @@ impl Operation for ReplaceBackend {
                 let disk = super::rotation::prepare(volume, url, Some(&old))?;
                 let url = disk.as_ref().map_or(url, |disk| &disk.url);
                 super::encryption::check_replacement(volume, &old, url)?;
-                let new = membership::add_or_known(volume, url, mountpoint)?;
+                let new = membership::add_or_known(volume, url, &old, mountpoint)?;
                 if new == old {
                     return Err(usage("OLD and NEW are the same backend"));
                 }
@@ -160,7 +161,15 @@ impl Operation for ReplaceBackend {
                 }
             }
         };
-        execute(volume, job, options, client, progress)
+
+        let from = job.from.clone();
+        let is_reachable = from.as_ref().is_some_and(|id| volume.registry.get(id).is_some());
+        let at_stake = Evacuation::new(&volume.replicator).only_at(from.as_slice());
+        let at_stake = at_stake.map_err(failed)?.versions;
+        let report = execute(volume, job, options, client, progress)?;
+        let unreachable_versions =
+            (at_stake > 0 && !is_reachable && !options.stop).then_some(at_stake);
+        Ok(MigrationReport { unreachable_versions, ..report })
     }
 }
 
@@ -268,7 +277,7 @@ fn wait_until_moved(
         known = (record, report);
         Interruption::of_client(volume, client).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
-            let reasons: Vec<String> = known
+            let mut reasons: Vec<String> = known
                 .1
                 .waits
                 .iter()
@@ -280,6 +289,10 @@ fn wait_until_moved(
                     )
                 })
                 .collect();
+            if job.kind == MoveKind::Replace {
+                let left = Evacuation::new(&volume.replicator).only_at(job.from.as_slice());
+                reasons.extend(super::drain::describe_versions(left.map_err(failed)?));
+            }
             let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
             let row = rows.into_iter().map(|(_, row)| row.last_error).find(|e| !e.is_empty());
             let text = format!(

@@ -10,3 +10,4 @@ pub(crate) mod membership;
 pub(crate) mod migration;
 mod rotation;
 pub(crate) mod self_test;
+pub(crate) mod shares;

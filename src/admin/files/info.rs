@@ -88,7 +88,8 @@ fn sync_reporting(
     let done = AtomicU64::new(0);
     let total = AtomicU64::new(1);
     let work = || {
-        volume.vfs.syncs.sync_with(ino, patience, &mut |synced, found| {
+        let advance = || volume.advance_whole_points();
+        volume.vfs.syncs.sync_with(ino, patience, &advance, &mut |synced, found| {
             // The last one is complete only with the metadata.
             done.store(synced.min(found - 1), Ordering::Relaxed);
             total.store(found, Ordering::Relaxed);

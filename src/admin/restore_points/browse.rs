@@ -7,13 +7,14 @@ use super::select::State;
 use crate::admin::files::sorted::SortKey;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::cursor::cursor_error;
-use crate::metadata::{MetadataError, Namespace, TreeNode, TreeView};
+use crate::metadata::{MetadataError, TreeNode, TreeView};
 use crate::protocol::operations::files::{FileOrder, SortBy};
 use crate::protocol::operations::past::{BrowsePast, ListMoments, PastDirectory, PastEntry};
 use crate::protocol::operations::restore_points::Moment;
 use crate::types::error::{Result, failed};
 use crate::types::input::time::rfc3339;
 use crate::types::{FileKind, Ino, Name};
+use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListMoments>(), register::<BrowsePast>()];
@@ -37,7 +38,7 @@ pub(super) fn node_at(
 
 /// Describes `old`, which was at the path `names`, in comparison with the `current` tree.
 pub(super) fn describe(
-    namespace: &Namespace,
+    volume: &Volume,
     current: &TreeView<'_>,
     names: &[Name],
     old: &TreeNode,
@@ -47,7 +48,7 @@ pub(super) fn describe(
         kind: old.inode.kind,
         size: old.inode.size,
         modified: rfc3339(old.inode.mtime),
-        effect: effect_of(namespace, old, node_at(current, names)?.as_ref())?,
+        effect: effect_of(volume, old, node_at(current, names)?.as_ref())?,
     })
 }
 
@@ -107,7 +108,7 @@ impl Operation for BrowsePast {
         for (name, ino) in page.into_values() {
             let old = TreeNode::load(&view, ino).map_err(failed)?;
             let path: Vec<Name> = names.iter().cloned().chain([name]).collect();
-            found.entries.push(describe(&volume.namespace, &current, &path, &old).map_err(failed)?);
+            found.entries.push(describe(volume, &current, &path, &old).map_err(failed)?);
         }
         Ok(found)
     }

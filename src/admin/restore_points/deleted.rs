@@ -16,6 +16,7 @@ use crate::protocol::operations::past::{DeletedPath, DeletedPaths, ListDeleted};
 use crate::types::error::{Result, failed};
 use crate::types::input::time::rfc3339_rounded_up;
 use crate::types::{FileKind, Ino, Name};
+use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListDeleted>()];
@@ -87,7 +88,7 @@ fn open(namespace: &Namespace, point: u64) -> Result<Option<TreeView<'_>>, Metad
 
 /// Collects the newest deletions.
 struct Search<'n> {
-    namespace: &'n Namespace,
+    volume: &'n Volume,
     current: TreeView<'n>,
     /// In lower case.
     term: Option<String>,
@@ -116,7 +117,7 @@ impl Search<'_> {
             Entry::Occupied(known) => return Ok(known.get().clone()),
             Entry::Vacant(unknown) => unknown,
         };
-        let Some(view) = open(self.namespace, point)? else { return Ok(None) };
+        let Some(view) = open(&self.volume.namespace, point)? else { return Ok(None) };
         let mut path = self.names.path_of(&view, point, directory)?;
         if let Some(names) = &path
             && self.term.is_none()
@@ -154,13 +155,13 @@ impl Search<'_> {
         {
             return Ok(());
         }
-        let Some(view) = open(self.namespace, number)? else { return Ok(()) };
+        let Some(view) = open(&self.volume.namespace, number)? else { return Ok(()) };
         let Some(old) = node_at(&view, &path)? else { return Ok(()) };
         let links = if old.is_directory() { 1 } else { old.inode.nlink };
         if self.current.find_inode(old.ino)?.is_some_and(|moved| moved.nlink >= links) {
             return Ok(());
         }
-        let entry = describe(self.namespace, &self.current, &path, &old)?;
+        let entry = describe(self.volume, &self.current, &path, &old)?;
         if let Some(older) = self.points.insert(path.clone(), number) {
             self.found.remove(&(Reverse(older), path.clone()));
         }
@@ -190,7 +191,7 @@ impl Operation for ListDeleted {
         };
         let limit = usize::from(self.limit);
         let mut search = Search {
-            namespace: &volume.namespace,
+            volume,
             current,
             term: self.name.as_deref().map(str::to_lowercase),
             capacity: limit + 1,

@@ -189,7 +189,9 @@ impl InPlace<'_, '_> {
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
         let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
         let entry = EntryPath { parents, parent: directory.staging.directory, name, what };
+        // A file whose attributes alone differ is as readable afterwards as it is now.
         if let Some(old) = &pair.old
+            && !pair.new.as_ref().is_some_and(|new| old.has_content_of(new))
             && self
                 .restoration
                 .skips(&volume.namespace.deltas, old.ino, &old.inode)

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use super::last_state::last_state_with;
 use super::select::{State, path_of};
+use super::sources::VolumeSources;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{Compared, Comparison, MetadataError, Namespace, TreeNode};
+use crate::metadata::{Availability, Compared, Comparison, MetadataError, TreeNode};
 use crate::protocol::operations::past::{AffectedPaths, Effect, PreviewRestore, RestorePreview};
 use crate::types::error::{Result, failed, not_found};
 use crate::types::{FileKind, Ino, Name};
@@ -33,7 +34,7 @@ pub(super) fn is_hidden(name: &Name) -> bool {
 
 /// Returns what restoring `old` does to a path that has `new` now.
 pub(super) fn effect_of(
-    namespace: &Namespace,
+    volume: &Volume,
     old: &TreeNode,
     new: Option<&TreeNode>,
 ) -> Result<Option<Effect>, MetadataError> {
@@ -41,8 +42,11 @@ pub(super) fn effect_of(
         return Ok((!old.has_attributes_of(new)).then_some(Effect::Attributes));
     }
     let content = old.inode.content.filter(|_| old.inode.kind == FileKind::File);
+    let sources = VolumeSources::as_known(volume);
+    let availability = content.map(|root| volume.namespace.deltas.availability(&root, &sources));
+    let is_lost = availability.transpose()? == Some(Availability::Lost);
     Ok(Some(match new {
-        _ if !content.map_or(Ok(true), |root| namespace.deltas.is_stored(&root))? => Effect::Lost,
+        _ if is_lost => Effect::Lost,
         None => Effect::Recreated,
         Some(new) if !new.flags().is_empty() => Effect::Protected,
         Some(new) if new.is_directory() => Effect::Blocked,
@@ -91,9 +95,7 @@ impl Operation for PreviewRestore {
                 continue;
             }
             let effect = match &pair.old {
-                Some(old) => {
-                    effect_of(&volume.namespace, old, pair.new.as_ref()).map_err(failed)?
-                }
+                Some(old) => effect_of(volume, old, pair.new.as_ref()).map_err(failed)?,
                 None => Some(Effect::Newer),
             };
             if let Some((effect, node)) = effect.zip(pair.old.as_ref().or(pair.new.as_ref())) {

@@ -3,10 +3,12 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use super::in_place::InPlace;
 use super::last_state::last_state_with;
 use super::select::{State, path_of};
+use super::sources::VolumeSources;
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::transfer::create_atomically;
 use crate::admin::files::names::{EntryPath, NameEditor};
@@ -14,18 +16,19 @@ use crate::admin::files::staging::StagingName;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{
     Compared, Comparison, EventKind, MetadataError, NewNode, PointKind, Restoration, SetAttributes,
-    TreeCounts, TreeNode, TreeView,
+    Sources, TreeCounts, TreeNode, TreeView,
 };
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
     LocateVersion, LocatedVersion, RestorePath, RestoredPath,
 };
-use crate::types::error::{Result, failed, not_found, usage};
+use crate::types::error::{Result, damaged, failed, not_found, usage};
 use crate::types::input::time::exact_local_time;
 use crate::types::{FileKind, Ino, Name, Suggestion, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{split_path, vfs_failure};
 use crate::volume::spool::Spool;
+use crate::volume::workers::restore_points::mass_change::excuse_losses;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] =
@@ -70,6 +73,9 @@ fn report_lost_files(
     report: &mut RestoredPath,
 ) -> Result<()> {
     report.lost_files = restoration.lost_files;
+    report.unreachable_files = restoration.unreachable_files;
+    report.unreachable_backends =
+        restoration.unreachable_backends.iter().map(ToString::to_string).collect();
     for ino in &restoration.first_lost {
         report.lost.extend(view.path_of(*ino).map_err(failed)?.as_ref().map(path_of));
     }
@@ -81,7 +87,7 @@ impl Operation for LocateVersion {
         let (names, _) = split_path(&self.path)?;
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
-        let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
+        let mut restoration = Restoration::limited_to(VolumeSources::probing(volume));
         let mut walk = Comparison::new((&view, Some(top)), (&view, None)).map_err(failed)?;
         while let Some(step) = walk.step().map_err(failed)? {
             let Compared::Entry(pair) = step else { continue };
@@ -186,9 +192,17 @@ impl Operation for RestorePath {
             )));
         }
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
-        let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
+        let sources: Arc<dyn Sources> = VolumeSources::probing(volume);
+        let mut restoration = Restoration::limited_to(Arc::clone(&sources));
         let inode = view.inode(top).map_err(failed)?;
         if restoration.skips(&volume.namespace.deltas, top, &inode).map_err(failed)? {
+            if let Some(backend) = restoration.unreachable_backends.first() {
+                return Err(damaged(format!(
+                    "that version of {} is on backend \"{backend}\", which is unreachable\nhint: \
+                     attach it, and restore again",
+                    path_of(&names)
+                )));
+            }
             return Err(not_found(format!(
                 "the content of that version of {} is no longer stored\nhint: {} \
                  shows which versions are; older ones may be in a backup",
@@ -198,7 +212,8 @@ impl Operation for RestorePath {
         }
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.stop("the restore").is_err();
-        let rebuilt = volume.vfs.deltas.rebuild_for_restore(&view, top, &is_cancelled);
+        let rebuilt =
+            volume.vfs.deltas.rebuild_for_restore(&view, top, sources.as_ref(), &is_cancelled);
         rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
@@ -236,7 +251,9 @@ impl Operation for RestorePath {
                 report: &mut report,
                 progress: &mut report_files,
             };
-            in_place.run(top, parent, &names)?;
+            let restored = in_place.run(top, parent, &names);
+            excuse_losses(&volume.namespace).map_err(failed)?;
+            restored?;
             volume.namespace.engine().persist().map_err(failed)?;
             let detail = format!("before {} was restored from {}", report.path, report.from.name);
             let undo = report.undo.as_deref().unwrap_or_default();

@@ -1,8 +1,9 @@
 //! `cairn versions`: the states that a path had at the restore points and snapshots.
 
 use super::select::{State, path_of};
+use super::sources::VolumeSources;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::TreeNode;
+use crate::metadata::{Availability, TreeNode};
 use crate::protocol::operations::restore_points::{ListVersions, PathVersion, Versions};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::input::time::rfc3339;
@@ -51,14 +52,16 @@ fn is_same_version(one: Option<&TreeNode>, other: Option<&TreeNode>) -> bool {
 fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<PathVersion> {
     let inode = node.map(|node| &node.inode);
     let root = inode.and_then(|inode| inode.content);
-    let is_stored = root.map_or(Ok(true), |root| volume.namespace.deltas.is_stored(&root));
+    let sources = VolumeSources::as_known(volume);
+    let availability = root.map(|root| volume.namespace.deltas.availability(&root, &sources));
+    let is_lost = availability.transpose().map_err(failed)? == Some(Availability::Lost);
     Ok(PathVersion {
         at: state.moment(),
         kind: inode.map_or("deleted", |inode| inode.kind.as_str()).to_owned(),
         size: inode.filter(|inode| inode.kind == FileKind::File).map(|inode| inode.size),
         modified: inode.map(|inode| rfc3339(inode.mtime)),
         cid: root.map(|root| root.to_string()),
-        restorable: inode.is_some() && is_stored.map_err(failed)?,
+        restorable: inode.is_some() && !is_lost,
     })
 }
 

@@ -69,7 +69,10 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     let times: Vec<_> = points.iter().map(|point| point.created).collect();
     let reasons =
         spec.retention().map_err(usage)?.reasons(&times, volume.clock.now(), &TimeZone::system());
-    let unkept = points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !point.held);
+    let now_s = volume.namespace.points.list().clock.seconds();
+    let is_held = |point: &RestorePoint| point.held || point.is_kept(now_s);
+    let unkept =
+        points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !is_held(point));
     let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();
     let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
     if volume.namespace.points.remove(&numbers).map_err(failed)? > 0 {

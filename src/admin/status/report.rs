@@ -8,24 +8,26 @@ use serde_json::Value;
 
 use super::memory;
 use super::summary::{Diagnosis, Verdict};
-use crate::admin::backend::migration;
+use crate::admin::backend::{migration, shares};
 use crate::admin::backup::locks::LockedTargets;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
 use crate::backends::{UrlOptions, is_public};
-use crate::metadata::Stats;
+use crate::metadata::{RestorePoint, Stats};
 use crate::protocol::operations::status::report::{
     Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
     VolumeState,
 };
+use crate::protocol::operations::status::safety::{Hold, Safety};
 use crate::protocol::operations::status::volume::{
     BackendDetails, Location, LocationDetails, VolumeStatus,
 };
 use crate::protocol::request::encode;
-use crate::replication::{AlarmKind, BackendState, BackendStatus};
+use crate::replication::{AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALARM};
 use crate::types::error::Result;
+use crate::types::input::time::rfc3339_rounded_up;
 use crate::types::{BackendId, name_volume};
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
@@ -35,6 +37,9 @@ use crate::volume::workers::eviction::over_budget_reason;
 use crate::volume::{Volume, file_names};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register::<ListBackends>()];
+
+/// `cairn snapshot ls` lists the others.
+const MAX_HOLDS: usize = 100;
 
 impl Operation for GetStatus {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<VolumeStatus> {
@@ -75,13 +80,45 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let verdict = std::iter::once(&mut status.summary).chain(&mut status.next_step);
     let alarms = status.alarms.iter_mut().flat_map(|alarm| [&mut alarm.detail, &mut alarm.advice]);
     let warnings = status.safety.iter_mut().flat_map(|safety| {
-        safety.conditions.iter_mut().map(|one| &mut one.detail).chain(&mut safety.warnings)
+        safety
+            .conditions
+            .iter_mut()
+            .map(|one| &mut one.detail)
+            .chain(&mut safety.warnings)
+            .chain(&mut safety.notes)
     });
     let errors = status.backends.iter_mut().map(|backend| &mut backend.last_error);
     for text in verdict.chain(alarms).chain(warnings).chain(errors) {
         *text = name_volume(text, &volume.dir);
     }
     status
+}
+
+/// Returns a note on a backend that is to get every file, lacks some, and has no whole state yet.
+fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
+    volume.restore_points.interval().filter(|_| safety.following.is_none())?;
+    let places = volume.registry.places();
+    let policy = volume.policy_in_effect();
+    let points = volume.namespace.points.list();
+
+    let is_awaited =
+        |id: BackendId| places.gets_every_file(&id, &policy) && points.whole_on(&id).is_empty();
+    let mut behind = safety.backends.iter().filter(|one| one.files < one.total_files);
+    let backend = behind.find(|one| one.id.parse().is_ok_and(is_awaited))?;
+    Some(format!("backend \"{}\" has no whole state until it has caught up", backend.id))
+}
+
+fn holds(volume: &Volume) -> Vec<Hold> {
+    let points = volume.namespace.points.list();
+    let now_s = points.clock.seconds();
+    let held = points.all.iter().rev().filter(|point| point.held || point.is_kept(now_s));
+    let describe = |point: &RestorePoint| Hold {
+        name: point.name(),
+        time: rfc3339_rounded_up(point.created),
+        lost_files: point.lost_files,
+        remaining_s: (!point.held).then(|| point.kept_until_s.saturating_sub(now_s)),
+    };
+    held.take(MAX_HOLDS).map(describe).collect()
 }
 
 fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
@@ -93,6 +130,10 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     safety.warnings.extend(open_folder_warning(&volume.dir));
     safety.locks.extend(LockedTargets::of(&volume.dir).expiries());
     safety.locks.sort();
+    safety.notes.extend(shares::status_note(volume));
+    safety.notes.extend(super::shared_disks::unknown_independence(volume));
+    safety.notes.extend(without_whole_state(volume, &safety));
+    safety.holds = holds(volume);
     // Status must still answer when rows are damaged.
     if let Err(error) = crate::volume::safety::add_backlog(volume, &mut safety) {
         safety.warnings.push(format!("cannot read the replication queue: {error}"));
@@ -134,6 +175,12 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         } else {
             format!("Backend \"{}\" was unreachable, and is responding again", status.id)
         };
+    }
+    // The usual advice for a full backend frees nothing that its last whole state keeps.
+    let stuck = alarms.iter().find(|alarm| alarm.subject.ends_with(WHOLE_POINT_ALARM));
+    if let Some((step, alarm)) = next_step.as_mut().zip(stuck) {
+        step.push(' ');
+        step.push_str(&as_sentence(&format!("if that is not enough, {}", advice(alarm))));
     }
     let next_step = next_step.or_else(|| alarms.first().map(|alarm| as_sentence(&advice(alarm))));
     file_names::name_in_alarms(&volume.paths, &mut alarms);

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::metadata::Holders;
 use crate::replication::machine::Places;
-use crate::types::BackendId;
+use crate::runtime::Medium;
+use crate::types::{BackendId, Suggestion};
 use crate::volume::Volume;
 use crate::volume::backend::disks::medium_of;
 
@@ -22,6 +23,8 @@ pub(super) struct SharedDisks {
 struct Storage<'p> {
     domain: &'p str,
     disks: BTreeSet<String>,
+    /// The type of its filesystem, if that hides the disks.
+    opaque: Option<String>,
 }
 
 pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<SharedDisks> {
@@ -37,6 +40,27 @@ pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<Sh
     (files > 0).then_some(SharedDisks { files, cause, backend })
 }
 
+/// Returns a note if a directory backend may share a disk with another location, for all Cairn knows.
+pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
+    let places = volume.registry.places();
+    let mut storages = storages(volume, &places);
+    storages
+        .retain(|_, storage| storage.domain.starts_with("device:") && !storage.disks.is_empty());
+
+    storages.iter().filter(|(id, _)| !id.is_local()).find_map(|(id, storage)| {
+        let mut others =
+            storages.iter().filter(|(_, other)| other.disks.is_disjoint(&storage.disks));
+        others.find_map(|(other_id, other)| {
+            let filesystem = storage.opaque.as_ref().or(other.opaque.as_ref())?;
+            let declare = Suggestion::cairn("backend set").arg(id).words("domain=NAME");
+            Some(format!(
+                "it is unknown whether \"{id}\" and \"{other_id}\" are on separate disks, because \
+                 {filesystem} hides them; if they are, confirm it with {declare}"
+            ))
+        })
+    })
+}
+
 fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, Storage<'p>> {
     let specs = volume.registry.specs();
     let mut storages = BTreeMap::new();
@@ -46,8 +70,8 @@ fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, 
             Some(spec) => spec.path().filter(|_| place.readable),
             None => Some(volume.dir.clone()),
         };
-        let disks = medium_of(&place.id, domain, path.as_deref()).disks;
-        storages.insert(&place.id, Storage { domain, disks });
+        let Medium { disks, opaque } = medium_of(&place.id, domain, path.as_deref());
+        storages.insert(&place.id, Storage { domain, disks, opaque });
     }
     storages
 }

@@ -9,12 +9,25 @@ use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
 use crate::types::error::Result;
 use crate::volume::Volume;
+use crate::volume::safety::Assessor;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStats>()];
 
 impl Operation for GetStats {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<MetricsText> {
         Ok(MetricsText { text: stats(volume) })
+    }
+}
+
+fn update_coverage(volume: &Volume) {
+    let backends = Assessor::new(volume).assess().backends;
+    metrics().clear_backend_coverage();
+
+    for backend in &backends {
+        let time = backend.whole.as_ref().and_then(|whole| whole.time.parse().ok());
+        let time_s = time.map_or(0, jiff::Timestamp::as_second);
+        let lacking = backend.total_files.saturating_sub(backend.files);
+        metrics().backend_coverage(&backend.id, time_s, lacking.try_into().unwrap_or(i64::MAX));
     }
 }
 
@@ -56,6 +69,7 @@ fn stats(volume: &Volume) -> String {
     let statuses = volume.registry.statuses();
     let unavailable = statuses.iter().filter(|status| !is_writable(status.state)).count();
     metrics.replication_backends_away.set(number(unavailable as u64));
+    update_coverage(volume);
     let checkpoint = volume.checkpointer.status();
     metrics.checkpoint_age_seconds.set(number(checkpoint.age_s));
     metrics.checkpoint_copies.set(i64::from(checkpoint.copies));

@@ -158,9 +158,12 @@ fn describe(job: &Job) -> Option<Outcome> {
         Action::Checkpoint => with(job, checkpointed),
         Action::TestBackend => with(job, tested),
         Action::AddBackend => with(job, added),
-        Action::SetBackend => with(job, |done: &ChangedBackend| match done.changed.len() {
-            0 => format!("The settings of {} are unchanged.", done.id),
-            _ => format!("Saved the settings of {}.", done.id),
+        Action::SetBackend => with(job, |done: &ChangedBackend| {
+            let text = match done.changed.len() {
+                0 => format!("The settings of {} are unchanged.", done.id),
+                _ => format!("Saved the settings of {}.", done.id),
+            };
+            Outcome::from(text).warn(done.warning.clone())
         }),
         Action::RecoverBackend => with(job, recovered),
         Action::EjectBackend => with(job, ejected),
@@ -186,6 +189,7 @@ fn describe(job: &Job) -> Option<Outcome> {
             let later = done.at_next_mount.iter();
             Outcome::from("Saved the settings.".to_owned())
                 .warn(later.map(|key| format!("`{key}` takes effect at the next mount.")))
+                .warn(done.warning.clone())
         }),
         Action::CreateSnapshot => with(job, |done: &Snapshot| {
             format!("Created the snapshot {} with {}.", done.name, files(done.files))
@@ -242,11 +246,7 @@ fn restored_version(done: &RestoredPath) -> Outcome {
         "{} not restored, because a folder has the name.",
         counted(done.blocked, "file was", "files were")
     );
-    let lost = format!(
-        "The content of {} is no longer stored: {}.",
-        files(done.lost_files),
-        done.lost.join(", ")
-    );
+    let lost = format!("{}: {}.", capital(&done.omission()), done.lost.join(", "));
     Outcome::from(text)
         .warn((done.blocked > 0).then_some(blocked))
         .warn((done.lost_files > 0).then_some(lost))
@@ -422,7 +422,13 @@ fn removed(done: &RemovedBackend) -> Outcome {
             done.given_up_paths.join(", ")
         )
     };
-    Outcome::from(format!("Removed the backend {}.", done.id)).warn((lost > 0).then(warning))
+    let versions = (done.given_up_versions > 0).then(|| {
+        let versions = counted(done.given_up_versions, "earlier version", "earlier versions");
+        format!("the restore points have lost {versions}.")
+    });
+    Outcome::from(format!("Removed the backend {}.", done.id))
+        .warn((lost > 0).then(warning))
+        .warn(versions)
 }
 
 fn rebalanced(done: &RebalanceReport) -> Outcome {
@@ -439,10 +445,13 @@ fn rebalanced(done: &RebalanceReport) -> Outcome {
 fn policy_set(done: &PolicyChange) -> Outcome {
     match done {
         PolicyChange::Preview(preview) => reports::preview(preview).into(),
-        PolicyChange::Volume(_) => "Saved the volume policy.".to_owned().into(),
+        PolicyChange::Volume(change) => {
+            Outcome::from("Saved the volume policy.".to_owned()).warn(change.warning.clone())
+        }
         PolicyChange::Path(change) => {
             Outcome::from(format!("Saved the policy of {}.", change.path))
                 .warn(unknown_backends(&change.unknown_backends))
+                .warn(change.warning.clone())
         }
     }
 }

@@ -81,12 +81,17 @@ pub(super) fn loss(report: &LossReport) -> Markup {
                 strong.bad { (counted(report.lost.contents, "pin", "pins")) " would be lost permanently." }
             } @else if report.uncertain.contents > 0 {
                 (counted(report.uncertain.contents, "pin", "pins")) " would have no verified copy."
+            } @else if report.lost_versions > 0 {
+                "no present file would be lost."
             } @else {
                 "no data would be lost."
             }
         }
         dl.said {
             (fact("Permanently lost", tally(&report.lost)))
+            @if report.lost_versions > 0 {
+                (fact("Lost from restore points", counted(report.lost_versions, "earlier version", "earlier versions")))
+            }
             (fact("Below minimum", tally(&report.below_min)))
             (fact("Below target", tally(&report.below_target)))
             (fact("To upload", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))

@@ -103,14 +103,20 @@ pub(super) fn attainable_policy(
     Ok(Policy { min: usual.min.min(target), target, ..usual })
 }
 
-/// Adds the settings that suit a new backend, unless its URL has them: `removable=1` on a USB disk,
-/// and a capacity alarm of at least `alarm_bytes`.
+/// Adds the settings that suit a new backend, unless its URL has them: `complete=1`, `removable=1` on
+/// a USB disk, and a capacity alarm of at least `alarm_bytes`.
 pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<BackendSpec> {
     let mut settings = BTreeMap::new();
     if let Some(path) = spec.path()
         && disks_at(&path)?.iter().any(|disk| is_usb_disk(disk))
     {
         settings.insert("removable".to_owned(), "1".to_owned());
+    }
+    // A removable disk is complete without that setting.
+    let is_removable =
+        spec.is_removable() || (!settings.is_empty() && setting(spec, "removable").is_none());
+    if !is_removable && !spec.is_read_only() {
+        settings.insert("complete".to_owned(), "1".to_owned());
     }
     if spec.settings().alarm_bytes < alarm_bytes {
         settings.insert("alarm".to_owned(), alarm_bytes.to_string());

@@ -223,7 +223,13 @@ fn conclude(
     )];
     lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));
     let config = Settings::load(volume).map_err(usage)?;
-    if let Some(backend) = config.backends.first() {
+    // A disk that is always attached is likely to be lost with the machine.
+    let is_attached = |spec: &&BackendSpec| spec.path().is_some() && !spec.is_removable();
+    let is_share =
+        |spec: &&BackendSpec| spec.options().complete == Some(false) || spec.is_read_only();
+    if let Some(backend) =
+        config.backends.iter().min_by_key(|spec| (is_share(spec), is_attached(spec)))
+    {
         // Without `disk=`, the command also works with a disk that replaces this one.
         let recover = Suggestion::cairn("recover --from").arg(backend.unpinned().url).on(volume);
         let mount = Suggestion::cairn("mount --mkdir --take-over").path(folder).on(volume);

@@ -28,7 +28,7 @@ use crate::protocol::operations::backend::migration::{
 };
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::types::error::{Result, failed, usage};
-use crate::types::{BackendId, Suggestion, printable};
+use crate::types::{BackendId, Suggestion, counted, printable};
 use crate::volume::lookup::unknown_backend;
 
 #[derive(Debug, Subcommand)]
@@ -356,7 +356,14 @@ fn replace(
     let target = Target::of_volume_or_path(mount, at.volume)?;
     request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
     ensure_keys_of(&target, &request.url, output)?;
-    print_move_report(&target.call(&request, output)?, output);
+    let report = target.call(&request, output)?;
+    print_move_report(&report, output);
+    if let Some(versions) = report.unreachable_versions {
+        output.note(&format!(
+            "warning: the restore points lose {} that only the unreachable backend has",
+            counted(versions, "earlier version", "earlier versions")
+        ));
+    }
     if request.url.is_some() {
         note_safety_warnings(&target, output)?;
     }
@@ -391,6 +398,7 @@ fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Out
     }
     let response = target.call(&request, output)?;
     output.lines(&response, &[text::changed(&response)]);
+    response.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
     if converts {
         output.note(
             "new data is encrypted now, and a mount encrypts the rest in the background; `cairn \

@@ -16,7 +16,7 @@ use crate::protocol::operations::pins::BackendTotals;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::types::error::{Result, usage};
 use crate::types::input::duration::format_duration;
-use crate::types::{BackendId, ByteSize, grouped, printable};
+use crate::types::{BackendId, ByteSize, counted, grouped, printable};
 
 pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<()> {
     let mut ids = args.backends;
@@ -58,6 +58,9 @@ fn amount(tally: &LossTally) -> String {
 fn lines(report: &LossReport) -> Vec<String> {
     let gone = joined(&report.gone);
     let mut lines = vec![match (report.lost.contents, report.uncertain.contents) {
+        (0, 0) if report.lost_versions > 0 => {
+            format!("Without {gone}, no present file would be lost.")
+        }
         (0, 0) => format!("Without {gone}, no data would be lost."),
         (0, _) => format!("Without {gone}, data might be lost."),
         _ => format!("Without {gone}, {} would be lost.", amount(&report.lost)),
@@ -74,6 +77,11 @@ fn lines(report: &LossReport) -> Vec<String> {
         if tally.contents > 0 {
             lines.push(format!("{} {effect}.", amount(tally)));
         }
+    }
+    if report.lost_versions > 0 {
+        let versions = counted(report.lost_versions, "earlier version", "earlier versions");
+        let size = ByteSize(report.lost_version_bytes);
+        lines.push(format!("The restore points would lose {versions} ({size})."));
     }
     lines.extend(heal_lines(report));
     lines.extend(unplaced_lines(&report.heal));

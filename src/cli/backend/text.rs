@@ -43,6 +43,10 @@ pub(super) fn removed(backend: &RemovedBackend) -> Vec<String> {
         let count = files(backend.last_copies_given_up);
         lines.push(format!("It held the last verified copy of {count}."));
     }
+    if backend.given_up_versions > 0 {
+        let count = counted(backend.given_up_versions, "earlier version", "earlier versions");
+        lines.push(format!("The restore points have lost {count} that only it held."));
+    }
     lines
 }
 

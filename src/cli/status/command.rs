@@ -12,9 +12,9 @@ use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::report::{Alarm, GetStatus, VolumeState};
-use crate::protocol::operations::status::safety::{Safety, lag_text};
+use crate::protocol::operations::status::safety::{BackendCoverage, Safety, lag_text};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
-use crate::replication::{BackendState, MASS_CHANGE};
+use crate::replication::{BackendState, MASS_CHANGE, WHOLE_POINT_ALARM};
 use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
@@ -143,6 +143,7 @@ impl Report<'_> {
         });
         let warnings = self.safety().into_iter().flat_map(|safety| &safety.warnings).cloned();
         self.list("warning", undefined.chain(warnings).chain(domains));
+        self.list("note", self.safety().into_iter().flat_map(|safety| &safety.notes).cloned());
     }
 
     /// Without `--verbose`, leaves out the advice and whatever the verdict has said already.
@@ -201,12 +202,28 @@ impl Report<'_> {
         self.field("recovery", &text);
     }
 
+    /// Without `--verbose`, leaves out the backends that have the present state.
+    fn print_whole_states(&self) {
+        let backends = self.safety().into_iter().flat_map(|safety| &safety.backends);
+        let shown = backends.filter(|backend| self.verbose || !backend.complete);
+        let describe = |backend: &BackendCoverage| {
+            let is_down = |one: &Location| one.id == backend.id && one.state == BackendState::Down;
+            let remark =
+                if self.status.backends.iter().any(is_down) { ", when it is back," } else { "" };
+            Some(format!("{}{remark} {}", backend.id, backend.whole.as_ref()?))
+        };
+        self.list("whole", shown.filter_map(describe));
+    }
+
     fn print_counters(&self) {
         let VolumeStatus { files, bytes, policy, pins, queue, moves, .. } = self.status;
         self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
         self.field("policy", policy);
         self.print_backups();
         self.print_recovery_check();
+        self.print_whole_states();
+        let holds = self.safety().into_iter().flat_map(|safety| &safety.holds);
+        self.list("held", holds.map(ToString::to_string));
         let locks = self.safety().into_iter().flat_map(|safety| &safety.locks);
         self.list(
             "locked",
@@ -353,6 +370,7 @@ fn alarm_title(alarm: &Alarm) -> String {
         ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
         _ if subject.starts_with(MASS_CHANGE) => "Many files were changed at once",
         _ if subject.starts_with(BACKUP_LOCK_ALARM) => "The locks of a backup were not renewed",
+        _ if subject.ends_with(WHOLE_POINT_ALARM) => "A backend cannot catch up",
         _ if subject.contains('/') => "A backend needs attention",
         ("capacity", "volume") => "The volume has reached its size threshold",
         ("capacity", "cache") => "The cache is over its limit",

@@ -36,6 +36,9 @@ pub(crate) struct GcArguments {
     /// Skip the grace period, and remove the automatic restore points. Deleted content cannot be restored.
     #[arg(long, requires = "run")]
     pub no_grace: bool,
+    /// Give up the backend's last whole state, to make room. Until it has caught up, it alone may restore no consistent state.
+    #[arg(long, requires_all = ["run", "backend"])]
+    pub abandon_whole: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -143,11 +146,20 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
 }
 
 pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
-    let GcArguments { target, backend, run, no_grace } = arguments;
+    let GcArguments { target, backend, run, no_grace, abandon_whole } = arguments;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let report = target.call(&CollectGarbage { id: backend, run, no_grace }, output)?;
+    let report =
+        target.call(&CollectGarbage { id: backend, run, no_grace, abandon_whole }, output)?;
     let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
     output.lines(&report, &lines);
+    if abandon_whole {
+        output.note(if no_grace {
+            "the backend has no whole state until it has caught up"
+        } else {
+            "the backend has no whole state until it has caught up; its data is deleted after the \
+             grace period, or at once with --no-grace"
+        });
+    }
     if report.removed_restore_points > 0 {
         let points = counted(report.removed_restore_points, "restore point", "restore points");
         output.note(&format!("removed {points}"));

@@ -8,3 +8,4 @@ pub(super) mod fsck;
 pub(super) mod gc;
 pub(super) mod recover;
 pub(super) mod setup;
+mod whole_state;

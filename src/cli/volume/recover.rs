@@ -6,6 +6,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::setup::volume_dir;
+use super::whole_state::{self, WholeReport};
 use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
@@ -21,6 +22,7 @@ use crate::types::{
     BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
 };
 use crate::volume::RecoverOptions;
+use crate::volume::recovery::whole::{Wanted, WholeState};
 use crate::volume::recovery::{Recovery, existing_volumes};
 use crate::volume::startup::Intent;
 
@@ -50,7 +52,12 @@ struct RecoveryReport<'r, S> {
     conflicts: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     fetched: Option<Fetched>,
-    /// The changes that `--at` made to the newest state, which the other fields describe.
+    /// The newest state lacks an acknowledged change, and may have later ones.
+    mixed: bool,
+    /// The last whole state, if that is not the newest one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    whole: Option<WholeReport<'r>>,
+    /// The changes that `--at` or `--whole` made to the newest state, which the other fields describe.
     #[serde(skip_serializing_if = "Option::is_none")]
     restored: Option<&'r RestoredPath>,
 }
@@ -62,12 +69,12 @@ struct FileSample<'r> {
     paths: &'r [String],
 }
 
-pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
+fn options_of(request: &Recover) -> Result<RecoverOptions> {
     let usage = |text: &str| Error::new(ErrorCode::Usage, text);
-    let dir = volume_dir(request.volume.as_ref())?;
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
     crate::cli::args::time::check_time_zone(request.at.as_deref())?;
     let volume_id = volume_id.map_err(|error| usage(&format!("--volume-id: {error}")))?;
+
     let mut local = request.local.change();
     if request.full && local.role == Some(LocalRole::Cache) {
         return Err(usage(
@@ -77,11 +84,18 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     if request.full {
         local.role = Some(LocalRole::Replica);
     }
-    let options = RecoverOptions { from: request.from.clone(), volume_id, local };
+    Ok(RecoverOptions { from: request.from.clone(), volume_id, local })
+}
+
+pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
+    let dir = volume_dir(request.volume.as_ref())?;
+    let options = options_of(request)?;
+    let wanted = if request.whole { Wanted::Whole } else { Wanted::Newest };
+
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
     let ask = || progress.suspend(|| request.unlock.credential());
-    let recovery = crate::volume::recovery::recover(&dir, &options, &ask)?;
+    let recovery = crate::volume::recovery::recover(&dir, &options, wanted, &ask)?;
     drop(progress);
     print_repeats();
     if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
@@ -96,7 +110,12 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovery.files.saturating_sub(unreadable.files + recovery.removed_files);
     let display_dir = dir.display().to_string();
-    let restored = request.at.as_deref().map(|at| go_back(&dir, at, output)).transpose()?;
+    let whole = recovery.wholeness.whole.as_ref().filter(|_| request.whole);
+    let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
+    let restored = at.map(|at| go_back(&dir, at, output)).transpose()?;
+    if let Some(undo) = whole.and(restored.as_ref()).and_then(|done| done.undo.as_deref()) {
+        whole_state::keep_newest_state(&dir, undo)?;
+    }
     let fetched = request
         .full
         .then(|| Target::of_volume(Some(dir.clone()))?.call(&FetchAll {}, output))
@@ -122,19 +141,25 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
             settings,
             conflicts: recovery.conflicts,
             fetched: fetched.clone(),
+            mixed: recovery.wholeness.is_mixed,
+            whole: recovery.wholeness.whole.as_ref().map(WholeReport::of),
             restored: restored.as_ref(),
         };
         let text = format!(
             "Recovered {} ({}) into {} from checkpoint {}.",
-            counted(summary.files, "file", "files"),
-            ByteSize(summary.bytes),
+            counted(whole.map_or(summary.files, |state| state.files), "file", "files"),
+            ByteSize(whole.map_or(summary.bytes, |state| state.bytes)),
             shown(&dir),
             summary.checkpoint
         );
         let changes = restored.iter().flat_map(restored_lines);
         output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
     }
-    report(&recovery, &dir, readable);
+    report(&recovery, &dir);
+    match whole {
+        Some(state) => report_whole_files(state),
+        None => report_files(&recovery, &dir, readable),
+    }
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|error| {
         let error =
@@ -149,6 +174,12 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
         line(&format!("  {}", mount.line()));
     }
     restored.as_ref().map_or(Ok(()), restore_outcome)?;
+    if let Some(state) = whole {
+        return whole_state::outcome_of_whole(state);
+    }
+    if request.at.is_none() {
+        whole_state::outcome_of_newest(&recovery.wholeness, wanted, &dir, output)?;
+    }
     if recovery.has_lost_data() {
         let text = "the volume was recovered and can be mounted, but the backends have lost or \
                     damaged some of its data\nhint: restore what is missing from a backup";
@@ -171,10 +202,9 @@ fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath> {
     })
 }
 
-/// Reports how the recovered volume differs from the original. The last line is the number of
-/// readable files.
-fn report(recovery: &Recovery, dir: &Path, readable: u64) {
-    let Recovery { recovered, unreadable, unreachable, settings, conflicts, .. } = recovery;
+/// Reports how the recovered volume differs from the original, apart from its files.
+fn report(recovery: &Recovery, dir: &Path) {
+    let Recovery { recovered, unreachable, settings, conflicts, .. } = recovery;
     for skipped in &recovered.skipped {
         print_stderr(format_args!("cairn: skipped an incomplete checkpoint: {skipped}"));
     }
@@ -230,6 +260,20 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
             Suggestion::cairn("conflict ls").on(dir)
         ));
     }
+}
+
+fn report_whole_files(state: &WholeState) {
+    let readable = grouped(state.files.saturating_sub(state.unreadable_files));
+    print_stderr(format_args!(
+        "cairn: this is the last whole state, as of {}",
+        whole_state::time_of(state)
+    ));
+    print_stderr(format_args!("cairn: readable files: {readable} of {}", grouped(state.files)));
+}
+
+/// Reports the gaps of the newest state. The last line is the number of readable files.
+fn report_files(recovery: &Recovery, dir: &Path, readable: u64) {
+    let Recovery { recovered, unreadable, unreachable, .. } = recovery;
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
         print_stderr(format_args!(
@@ -323,7 +367,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h"
+    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --whole"
 )]
 pub(crate) struct Recover {
     /// One of the volume's backends. The others are found through it; none is written to.
@@ -337,6 +381,9 @@ pub(crate) struct Recover {
     /// Recover the files as they were at this time, restore point or snapshot [default: the newest].
     #[arg(long, value_name = "TIME|NAME")]
     pub at: Option<String>,
+    /// Recover the last state of which no file is missing, if the backends lack some of the newest.
+    #[arg(long, conflicts_with = "at")]
+    pub whole: bool,
     /// Download all content now instead of on first read.
     #[arg(long)]
     pub full: bool,

@@ -41,6 +41,10 @@ impl Holders {
             && (record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost));
         Self { copies, all_bad }
     }
+
+    pub(crate) fn has_trusted(&self, id: &BackendId) -> bool {
+        self.copies.iter().any(|copy| copy.trusted && copy.id == *id)
+    }
 }
 
 /// File, pin and hole counts. Signed, so that it can also describe one transaction's change.
@@ -97,6 +101,11 @@ impl Coverage {
         for (holders, tally) in &change.0 {
             self.add(holders, *tally);
         }
+    }
+
+    /// Returns the number of referenced contents whose holders match.
+    pub(crate) fn pins(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
+        self.sum(matches, |tally| tally.pins)
     }
 
     fn sum(&self, matches: impl Fn(&Holders) -> bool, field: fn(&Tally) -> i64) -> u64 {

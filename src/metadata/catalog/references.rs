@@ -1,6 +1,7 @@
 //! Changes content records within a transaction: their references, replicas and queue rows.
 
 use super::backends::count_content;
+use super::fallbacks::keep_displaced;
 use super::pins::index_pin;
 use super::policy_set::merge_policies;
 use super::staged::remove_staged;
@@ -298,6 +299,7 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
     if let Some(root) = before.content.as_ref().filter(|_| changed)
         && release_content(tx, root, before.ctime.max(commit.mtime).seconds)?
     {
+        keep_displaced(tx, commit.ino, root, commit.ino, &before)?;
         inode.former = Some(*root);
     }
     tx.delta.inode(Some(&before), Some(&inode));

@@ -354,7 +354,7 @@ impl TreeUpdater {
         let points = self.db.restore_points();
         let next = self.db.run(|tx| {
             let known = tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0);
-            let known = known.max(points.all.last().map_or(0, |point| point.first_new_ino));
+            let known = known.max(points.newest().map_or(0, |point| point.first_new_ino));
             let next = known.saturating_add(ino_gap);
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             if points.last_number > 0 {

@@ -11,6 +11,7 @@ use super::entries::{
 use super::flags::flags_of;
 use super::limits::{MAX_DEPTH, MAX_LINKS};
 use super::quota::charge::{charge_move, charge_new, quotas_in};
+use crate::metadata::catalog::fallbacks::keep_displaced;
 use crate::metadata::catalog::policies::request_walk;
 use crate::metadata::catalog::references::settled_content;
 use crate::metadata::database::{Database, Tx};
@@ -188,7 +189,11 @@ impl Renamer {
             let former = match &removed {
                 Some(Removed { ino, inode, .. }) if inode.nlink == 0 => {
                     inherit_chain(tx, source.ino, *ino)?;
-                    settled_content(tx, inode)?
+                    let former = settled_content(tx, inode)?;
+                    if let Some(former) = &former {
+                        keep_displaced(tx, source.ino, former, *ino, inode)?;
+                    }
+                    former
                 }
                 _ => None,
             };

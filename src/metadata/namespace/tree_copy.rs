@@ -4,7 +4,8 @@
 //! An interrupted copy leaves a consistent tree, because each directory record counts only the
 //! entries copied so far.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use super::directory::Tree;
 use super::entries::{count_link, dentry_key, order_key};
@@ -19,7 +20,8 @@ use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
 use crate::metadata::restore_points::deltas::DeltaRows;
-use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::metadata::restore_points::sources::{Availability, Sources};
+use crate::types::{BackendId, FileKind, Ino, Name, Timestamp};
 
 /// Maximum number of entries created per transaction.
 const PAGE: usize = 512;
@@ -39,15 +41,19 @@ pub struct TreeCounts {
 pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<()>;
 
 /// The state that the copies of one restore share.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Restoration {
     /// The new numbers of the hard-linked inodes that were copied.
     pub links: HashMap<Ino, Ino>,
-    /// Leave out files whose content is no longer stored, instead of failing.
-    pub skips_lost_files: bool,
+    /// If present, the files whose content it cannot supply are left out.
+    pub sources: Option<Arc<dyn Sources>>,
     /// The policy rule that the top of the next copy gets in place of its own.
     pub top_rule: Option<String>,
+    /// The number of files that were left out.
     pub lost_files: u64,
+    /// Those of them that an unreachable backend has, and such backends.
+    pub unreachable_files: u64,
+    pub unreachable_backends: BTreeSet<BackendId>,
     /// The first of the files that were left out.
     pub first_lost: Vec<Ino>,
 }
@@ -55,12 +61,24 @@ pub(crate) struct Restoration {
 impl Restoration {
     const LISTED_FILES: usize = 100;
 
+    /// Returns the state of a restore that copies only what `sources` can supply.
+    pub fn limited_to(sources: Arc<dyn Sources>) -> Self {
+        Self { sources: Some(sources), ..Self::default() }
+    }
+
     /// Returns whether a file is left out, and records it if so.
     pub fn skips(&mut self, deltas: &DeltaRows, ino: Ino, inode: &InodeRecord) -> Result<bool> {
-        let root = inode.content.filter(|_| self.skips_lost_files && inode.kind == FileKind::File);
-        if root.map_or(Ok(true), |root| deltas.is_stored(&root))? {
-            return Ok(false);
+        let root = inode.content.filter(|_| inode.kind == FileKind::File);
+        let Some((root, sources)) = root.zip(self.sources.as_ref()) else { return Ok(false) };
+        match deltas.availability(&root, sources.as_ref())? {
+            Availability::Readable => return Ok(false),
+            Availability::Unreachable(backends) => {
+                self.unreachable_files += 1;
+                self.unreachable_backends.extend(backends);
+            }
+            Availability::Lost => {}
         }
+
         self.lost_files += 1;
         if self.first_lost.len() < Self::LISTED_FILES {
             self.first_lost.push(ino);

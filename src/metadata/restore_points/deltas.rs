@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::records::{RestorePoint, each_inode_version};
+use super::sources::{Availability, Sources};
 use super::sweep::{Predecessor, Versions};
 use crate::metadata::catalog::contents::Catalog;
 use crate::metadata::catalog::references::{
@@ -22,7 +23,7 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::records::{Stored, damaged, decode};
 use crate::types::macros::component;
-use crate::types::{Cid, Ino, Timestamp};
+use crate::types::{BackendId, Cid, Ino, Timestamp, cid};
 
 /// Followed by the root that the delta rebuilds.
 const DELTAS: &[u8] = b"X\0\0\0\0\0\0\0\0d";
@@ -119,30 +120,44 @@ impl DeltaRows {
         load_deltas(self.db.snapshot()?.as_ref())
     }
 
+    /// Returns the deltas that lead to `root`, oldest first, unless a row of the chain is missing.
+    pub fn chain(&self, root: &Cid) -> Result<Option<Vec<VersionDelta>>> {
+        let mut chain = Vec::new();
+        let mut next = Some(*root);
+        while let Some(root) = next {
+            let delta = self.version_delta(&root)?;
+            let Some(delta) = delta.filter(|_| chain.len() < MAX_DELTA_CHAIN) else {
+                return Ok(None);
+            };
+            next = delta.previous;
+            chain.push(delta);
+        }
+        chain.reverse();
+        Ok(Some(chain))
+    }
+
+    /// Returns the contents from which `root` is rebuilt: its deltas and their base.
+    pub fn ingredients(&self, root: &Cid) -> Result<Option<Vec<Cid>>> {
+        let Some(chain) = self.chain(root)? else { return Ok(None) };
+        let base = chain.first().and_then(|first| first.base);
+        Ok(Some(chain.iter().map(|delta| delta.data).chain(base).collect()))
+    }
+
     /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
     /// or if one of them or their base is no longer stored.
     pub fn deltas_to_rebuild(&self, root: &Cid) -> Result<Option<Vec<VersionDelta>>> {
-        let Some(newest) = self.version_delta(root)? else { return Ok(None) };
-        let has_base =
-            newest.base.map_or(Ok(true), |base| self.catalog.is_stored_in_blocks(&base))?;
-        if !has_base || self.catalog.is_stored_in_blocks(root)? {
+        if self.version_delta(root)?.is_none() || self.catalog.is_stored_in_blocks(root)? {
             return Ok(None);
         }
-        let mut chain = Vec::new();
-        let mut next = Some(newest);
-        while let Some(delta) = next.filter(|_| chain.len() < MAX_DELTA_CHAIN) {
-            if !self.catalog.is_stored_in_blocks(&delta.data)? {
-                break;
+        let Some(chain) = self.chain(root)? else { return Ok(None) };
+
+        let base = chain.first().and_then(|first| first.base);
+        for content in chain.iter().map(|delta| delta.data).chain(base) {
+            if !self.catalog.is_stored_in_blocks(&content)? {
+                return Ok(None);
             }
-            let previous = delta.previous;
-            chain.push(delta);
-            let Some(previous) = previous else {
-                chain.reverse();
-                return Ok(Some(chain));
-            };
-            next = self.version_delta(&previous)?;
         }
-        Ok(None)
+        Ok(Some(chain))
     }
 
     /// Records a delta for the unfinished point. The blocks of `data` must be durable. Returns false
@@ -239,5 +254,35 @@ impl DeltaRows {
     /// Returns whether a file that gets `root` as its content can be expected to be readable.
     pub fn is_stored(&self, root: &Cid) -> Result<bool> {
         Ok(self.catalog.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
+    }
+
+    /// Returns whether `sources` can supply the blocks of a content, without any rebuilding.
+    pub fn block_availability(&self, root: &Cid, sources: &dyn Sources) -> Result<Availability> {
+        let Some(record) = self.catalog.content(root)? else { return Ok(Availability::Lost) };
+        if record.is_here() || root.hash().code() == cid::IDENTITY {
+            return Ok(Availability::Readable);
+        }
+
+        let holders: Vec<BackendId> =
+            record.good_copies().map(|copy| copy.backend.clone()).collect();
+        if holders.iter().any(|id| sources.is_reachable(id)) || sources.has_unrecorded(root)? {
+            return Ok(Availability::Readable);
+        }
+        Ok(if holders.is_empty() { Availability::Lost } else { Availability::Unreachable(holders) })
+    }
+
+    /// Returns whether `sources` can supply a content, in blocks or as deltas.
+    pub fn availability(&self, root: &Cid, sources: &dyn Sources) -> Result<Availability> {
+        let in_blocks = self.block_availability(root, sources)?;
+        if in_blocks == Availability::Readable {
+            return Ok(in_blocks);
+        }
+        let Some(ingredients) = self.ingredients(root)? else { return Ok(in_blocks) };
+
+        let mut as_deltas = Availability::Readable;
+        for content in &ingredients {
+            as_deltas = as_deltas.max(self.block_availability(content, sources)?);
+        }
+        Ok(in_blocks.min(as_deltas))
     }
 }

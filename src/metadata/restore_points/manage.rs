@@ -24,12 +24,23 @@ const MAX_POINTS: usize = 20_000;
 /// Files per transaction.
 const PAGE: usize = 256;
 
-fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
+pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
     let key = point_key(point.number);
     tx.inner.put(&key, &json);
     tx.marked.push(key);
     Ok(())
+}
+
+/// Deletes the unlisted points that no backend needs, apart from the newest point, which may be
+/// about to get its marks.
+pub(super) fn remove_unused(tx: &mut Tx<'_>, points: &mut Points) {
+    let newest = points.newest_finished().map(|point| point.number);
+    let is_unused =
+        |point: &mut RestorePoint| !point.serves_backend() && Some(point.number) != newest;
+    for point in points.unlisted.extract_if(.., is_unused) {
+        tx.remove(point_key(point.number));
+    }
 }
 
 component! {
@@ -61,18 +72,35 @@ impl RestorePoints {
         Ok(points.all.last().filter(|newest| since == Some(newest.number)).map(|point| point.state))
     }
 
+    /// Returns whether the committed tree has not changed since the point with this number.
+    pub fn is_current(&self, number: u64) -> Result<bool> {
+        Ok(self.db.row::<u64>(keys::UNCHANGED_SINCE)? == Some(number))
+    }
+
     /// Removes those of the points that are not held, and returns their count. Their versions stay
-    /// until [`Self::sweep_versions`].
+    /// until [`Self::sweep_versions`]. One that a backend needs only leaves the list.
     pub fn remove(&self, numbers: &[u64]) -> Result<u64> {
         if numbers.is_empty() {
             return Ok(0);
         }
         let removed = self.db.edit_points(|tx, points, _| {
             let chosen = |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
-            let mut count = 0;
-            for point in points.all.extract_if(.., chosen) {
-                tx.remove(point_key(point.number));
-                count += 1;
+            let removed: Vec<RestorePoint> = points.all.extract_if(.., chosen).collect();
+            let count = removed.len() as u64;
+
+            for point in removed {
+                if point.serves_backend() {
+                    let unlisted = RestorePoint {
+                        is_unlisted: true,
+                        schedule: None,
+                        kept_until_s: 0,
+                        ..point
+                    };
+                    put_point(tx, &unlisted)?;
+                    points.insert(unlisted);
+                } else {
+                    tx.remove(point_key(point.number));
+                }
             }
             Ok(count)
         })?;
@@ -80,14 +108,28 @@ impl RestorePoints {
         Ok(removed)
     }
 
-    /// Keeps an automatic point from expiring for `seconds` of mounted time, and returns it.
-    pub fn keep(&self, number: u64, seconds: u64) -> Result<RestorePoint> {
+    /// Keeps a point from expiring for `seconds` of mounted time, and returns it. `lost_files` is
+    /// present if the reason is a mass change.
+    pub fn keep(&self, number: u64, seconds: u64, lost_files: Option<u64>) -> Result<RestorePoint> {
         self.db.edit_points(|tx, points, _| {
             let until_s = points.clock.seconds().saturating_add(seconds);
             let point = points.all.iter_mut().find(|point| point.number == number);
             let point = point.ok_or(MetadataError::NotFound)?;
             point.kept_until_s = until_s;
+            point.lost_files = lost_files;
             put_point(tx, point).map(|()| point.clone())
+        })
+    }
+
+    /// Sets [`RestorePoint::is_judged`] on the points up to and including `last`.
+    pub fn mark_judged(&self, last: u64) -> Result<()> {
+        self.db.edit_points(|tx, points, _| {
+            for point in &mut points.all {
+                if point.number <= last && !std::mem::replace(&mut point.is_judged, true) {
+                    put_point(tx, point)?;
+                }
+            }
+            Ok(())
         })
     }
 
@@ -95,7 +137,7 @@ impl RestorePoints {
     /// call, so that points stay longer.
     pub fn save_mounted_time(&self) -> Result<()> {
         let points = self.db.restore_points();
-        if points.all.iter().all(RestorePoint::is_pinned) {
+        if points.all.iter().all(|point| point.is_pinned() && point.kept_until_s == 0) {
             return Ok(());
         }
         // Not by `run`, whose commits count as activity.
@@ -105,9 +147,16 @@ impl RestorePoints {
         })
     }
 
-    /// Sets or ends a hold. The references of existing versions follow in the next sweep.
+    /// Sets or ends a hold, and lists the point if it was unlisted. The references of existing
+    /// versions follow in the next sweep.
     pub fn hold(&self, number: u64, held: bool) -> Result<()> {
         self.db.edit_points(|tx, points, _| {
+            if let Some(position) = points.unlisted.iter().position(|point| point.number == number)
+            {
+                let unlisted = points.unlisted.remove(position);
+                points.insert(RestorePoint { is_unlisted: false, ..unlisted });
+            }
+
             let point = points.all.iter_mut().find(|point| point.number == number);
             let point = point.ok_or(MetadataError::NotFound)?;
             point.held = held;
@@ -144,6 +193,7 @@ impl RestorePoints {
                 bytes: stats.bytes,
                 is_before_burst: matches!(kind, PointKind::BeforeBurst),
                 mounted_s: points.clock.seconds(),
+                is_unlisted: matches!(kind, PointKind::Unlisted),
                 ..RestorePoint::default()
             };
             tx.put(LAST_NUMBER.to_vec(), &number);
@@ -180,11 +230,13 @@ impl RestorePoints {
                 .take_if(|one| one.number == point.number)
                 .ok_or(MetadataError::NotFound)?;
             if let Some(previous) = points.all.last_mut().filter(|previous| previous.end.is_none())
+                && !point.is_unlisted
             {
                 previous.end_at(&point);
                 put_point(tx, previous)?;
             }
-            points.all.push(point.clone());
+            points.insert(point.clone());
+            remove_unused(tx, points);
             put_point(tx, &point)
         })?;
         Ok(point)

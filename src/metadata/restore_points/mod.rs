@@ -7,14 +7,22 @@
 //!
 //! A version that a *pinned* point sees holds a reference to its content, which is therefore
 //! replicated and repaired like a file. Other points only keep garbage collection from deleting
-//! their content. See decision 0039. An open file may be stored as a delta instead (`deltas`).
+//! their content (`needed`). See decision 0039. An open file may be stored as a delta instead
+//! (`deltas`).
+//!
+//! A point that is the last whole state of a backend outlives its expiry as an *unlisted* point,
+//! which keeps data on that backend alone (`whole`).
 
 pub(super) mod browse;
 pub(super) mod browsing;
 pub(super) mod capture;
+pub(super) mod census;
 mod clock;
 pub(super) mod deltas;
 pub(super) mod manage;
+pub(super) mod needed;
 pub(super) mod reader;
 pub(super) mod records;
+pub(super) mod sources;
 pub(super) mod sweep;
+pub(super) mod whole;

@@ -11,7 +11,7 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged, decode};
-use crate::types::{Cid, Ino, Timestamp};
+use crate::types::{BackendId, Cid, Ino, Timestamp};
 
 /// The owner of the rows in the table of extended attributes.
 pub(crate) const OWNER: Ino = Ino(0);
@@ -33,6 +33,8 @@ pub(crate) enum PointKind<'s> {
     /// The tree is at rest, or many changes are about to follow.
     BeforeBurst,
     Scheduled(&'s str),
+    /// The point is only to become the whole point of some backends.
+    Unlisted,
 }
 
 impl<'s> PointKind<'s> {
@@ -49,7 +51,18 @@ pub(crate) struct PointEnd {
     pub mounted_s: u64,
 }
 
+/// Says that a backend had all data of a point.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WholeMark {
+    pub backend: BackendId,
+    /// Every checkpoint with a higher sequence has this mark.
+    pub after_checkpoint: u64,
+    /// The backend's `trusted_since` at the time. If that has risen, the mark proves nothing.
+    pub trusted_since: Timestamp,
+}
+
 /// An earlier state of the whole tree.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestorePoint {
     /// Increases with each point, and is never reused.
@@ -76,6 +89,20 @@ pub(crate) struct RestorePoint {
     /// It precedes a mass change, and does not expire before the [`MountedClock`] shows this.
     #[serde(default)]
     pub kept_until_s: u64,
+    /// The number of its files that the mass change had overwritten or deleted when it was noticed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_files: Option<u64>,
+    /// A mass change that followed it has been reported, or was intended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_judged: bool,
+    /// Users do not see it, and it keeps data only for the backends in `whole_on` and `goal_of`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlisted: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub whole_on: Vec<WholeMark>,
+    /// The backends that are receiving its data, so that it becomes their whole point.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub goal_of: Vec<BackendId>,
 }
 
 impl RestorePoint {
@@ -95,6 +122,20 @@ impl RestorePoint {
     pub fn is_pinned(&self) -> bool {
         self.held || self.schedule.is_some()
     }
+
+    /// Returns whether the point may not expire yet at the mounted time `now_s`.
+    pub fn is_kept(&self, now_s: u64) -> bool {
+        self.kept_until_s > now_s
+    }
+
+    pub fn whole_mark(&self, backend: &BackendId) -> Option<&WholeMark> {
+        self.whole_on.iter().find(|mark| mark.backend == *backend)
+    }
+
+    /// Returns whether it is the whole point or the goal of any backend.
+    pub fn serves_backend(&self) -> bool {
+        !self.whole_on.is_empty() || !self.goal_of.is_empty()
+    }
 }
 
 pub(crate) fn point_key(number: u64) -> Vec<u8> {
@@ -104,8 +145,10 @@ pub(crate) fn point_key(number: u64) -> Vec<u8> {
 /// All restore points of a volume.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Points {
-    /// Oldest first.
+    /// The listed points, oldest first.
     pub all: Vec<RestorePoint>,
+    /// The points that exist only for backends, oldest first. Each backend has at most four.
+    pub unlisted: Vec<RestorePoint>,
     /// The number that new versions get. Its point may have been removed. 0 if there never was one.
     pub last_number: u64,
     /// The point that is being created. Versions are stored for it, but it has no row yet.
@@ -121,6 +164,8 @@ impl Points {
             all.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
         })?;
         let mut all: Vec<RestorePoint> = all.into_iter().collect::<Result<_, _>>()?;
+        let newest_mounted_s = all.last().map(|point| point.mounted_s);
+        let unlisted = all.extract_if(.., |point| point.is_unlisted).collect();
         // Release 00105881 records no ends.
         for position in 1..all.len() {
             if let ([.., point], [next, ..]) = all.split_at_mut(position)
@@ -132,34 +177,66 @@ impl Points {
         // A recovered volume has no such row, so its clock resumes at the newest point.
         let key = keys::MOUNTED_SECONDS;
         let saved: Option<u64> = reader.get(key)?.map(|value| decode(key, &value)).transpose()?;
-        let mounted_s = saved.max(all.last().map(|point| point.mounted_s)).unwrap_or(0);
+        let mounted_s = saved.max(newest_mounted_s).unwrap_or(0);
         let clock = MountedClock::starting_at(mounted_s);
-        Ok(Self { all, last_number: last.unwrap_or(0), unfinished: None, clock })
+        Ok(Self { all, unlisted, last_number: last.unwrap_or(0), unfinished: None, clock })
     }
 
-    /// Returns the finished point with this number.
+    /// Returns the listed point with this number.
     pub fn get(&self, number: u64) -> Option<&RestorePoint> {
         self.all.get(self.all.binary_search_by_key(&number, |point| point.number).ok()?)
     }
 
-    /// Returns the newest point, finished or not.
-    pub fn newest(&self) -> Option<&RestorePoint> {
-        self.unfinished.as_ref().or(self.all.last())
+    /// Returns the listed and the unlisted points, in no order.
+    pub fn finished(&self) -> impl Iterator<Item = &RestorePoint> {
+        self.unlisted.iter().chain(&self.all)
     }
 
-    /// Returns the points that see `version`, given the number of the row's previous version.
+    pub fn newest_finished(&self) -> Option<&RestorePoint> {
+        self.unlisted.last().into_iter().chain(self.all.last()).max_by_key(|point| point.number)
+    }
+
+    /// Returns the newest point, finished or not.
+    pub fn newest(&self) -> Option<&RestorePoint> {
+        self.unfinished.as_ref().or_else(|| self.newest_finished())
+    }
+
+    /// Returns the points that a backend had all data of, oldest first.
+    pub fn whole_on(&self, backend: &BackendId) -> Vec<(&RestorePoint, &WholeMark)> {
+        let marked = self.finished().filter_map(|point| Some((point, point.whole_mark(backend)?)));
+        let mut marked: Vec<_> = marked.collect();
+        marked.sort_unstable_by_key(|(point, _)| point.number);
+        marked
+    }
+
+    pub fn goal_of(&self, backend: &BackendId) -> Option<&RestorePoint> {
+        self.finished().find(|point| point.goal_of.contains(backend))
+    }
+
+    /// Adds a finished point to its list.
+    pub(super) fn insert(&mut self, point: RestorePoint) {
+        let list = if point.is_unlisted { &mut self.unlisted } else { &mut self.all };
+        let position = list.partition_point(|other| other.number < point.number);
+        list.insert(position, point);
+    }
+
+    /// Returns the points that see `version`, given the number of the row's previous version. The
+    /// unlisted ones come first, and the others from the oldest on.
     pub fn seeing(
         &self,
         version: VersionKey<'_>,
         previous: u64,
     ) -> impl Iterator<Item = &RestorePoint> + use<'_> {
         let ino = keys::number_in(version.row).unwrap_or(0);
-        let later = &self.all[self.all.partition_point(|point| point.number <= previous)..];
         let number = version.number;
-        let unfinished = self.unfinished.iter().filter(move |point| point.number > previous);
-        let between =
-            later.iter().chain(unfinished).take_while(move |point| point.number <= number);
-        between.filter(move |point| ino < point.first_new_ino)
+        let is_between =
+            move |point: &&RestorePoint| (previous + 1..=number).contains(&point.number);
+
+        let later = &self.all[self.all.partition_point(|point| point.number <= previous)..];
+        let unlisted = self.unlisted.iter().filter(is_between);
+        let listed = later.iter().take_while(is_between);
+        let unfinished = self.unfinished.iter().filter(is_between);
+        unlisted.chain(listed).chain(unfinished).filter(move |point| ino < point.first_new_ino)
     }
 }
 

@@ -142,30 +142,41 @@ impl Versions {
         Ok(false)
     }
 
-    /// Visits each earlier state of a file that has content, with the newest point that sees it and
-    /// the number of points that do.
-    pub fn each_file_version<E: From<MetadataError>>(
+    /// Visits each earlier state of an inode that has content, with the points that see it, in the
+    /// order of [`Points::seeing`].
+    pub(in crate::metadata) fn each_seen_version<E: From<MetadataError>>(
         &self,
-        visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
+        visit: &mut dyn FnMut(SeenVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.db.restore_points().newest().is_none() {
             return Ok(());
         }
         // The lock makes the points as old as the rows.
-        let (rows, points) = {
-            let _commits = self.db.lock();
-            (self.db.snapshot()?, self.db.restore_points())
-        };
+        let commits = self.db.lock();
+        let rows = self.db.snapshot()?;
+        let points = self.db.restore_points();
+        drop(commits);
+
         let mut predecessor = Predecessor::default();
+        let mut seeing = Vec::new();
         each_inode_version(rows.as_ref(), &mut |key, version| {
-            let seeing = points.seeing(key, predecessor.advance(key));
-            let (Some((index, newest)), Ok(Some(inode))) =
-                (seeing.enumerate().last(), version.inode(key.row))
-            else {
-                return Ok(());
-            };
-            let Some(root) = inode.content else { return Ok(()) };
+            seeing.clear();
+            seeing.extend(points.seeing(key, predecessor.advance(key)));
+            let Ok(Some(inode)) = version.inode(key.row) else { return Ok(()) };
+            let Some(root) = inode.content.filter(|_| !seeing.is_empty()) else { return Ok(()) };
             let ino = Ino(keys::number_in(key.row).unwrap_or(0));
+            visit(SeenVersion { ino, root, inode, seeing: &seeing })
+        })
+    }
+
+    /// Visits each earlier state of a file that has content and that a listed point sees.
+    pub fn each_file_version<E: From<MetadataError>>(
+        &self,
+        visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.each_seen_version(&mut |SeenVersion { ino, root, inode, seeing }| {
+            let listed = seeing.iter().filter(|point| !point.is_unlisted);
+            let Some((index, newest)) = listed.enumerate().last() else { return Ok(()) };
             visit(FileVersion { ino, root, inode, newest, points: index + 1 })
         })
     }
@@ -201,6 +212,14 @@ impl Versions {
             start.push(0);
         }
     }
+}
+
+/// An earlier state of an inode with content, and the points that see it.
+pub(in crate::metadata) struct SeenVersion<'p> {
+    pub ino: Ino,
+    pub root: Cid,
+    pub inode: InodeRecord,
+    pub seeing: &'p [&'p RestorePoint],
 }
 
 /// An earlier state of a file with content.

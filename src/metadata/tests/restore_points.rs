@@ -248,7 +248,7 @@ fn large_directory_is_restored_in_order_without_lost_files() {
 
         tree.remove_unreferenced(&[cid::of_raw(&[1])], (9, 0)).unwrap();
         let view = tree.views.at(number).unwrap();
-        let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
+        let mut restoration = Restoration::limited_to(Arc::new(std::collections::BTreeSet::new()));
         let back = name("back");
         let copied = tree.snapshots.copy_from(
             &view,

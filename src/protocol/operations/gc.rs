@@ -16,6 +16,9 @@ pub(crate) struct CollectGarbage {
     pub run: bool,
     /// Ignores the grace period, and removes the automatic restore points.
     pub no_grace: bool,
+    /// Ends the last whole state of the backend `id`, so that its data can be deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub abandon_whole: bool,
 }
 
 impl Request for CollectGarbage {
@@ -25,6 +28,9 @@ impl Request for CollectGarbage {
     fn validate(&self) -> Result<()> {
         if self.no_grace && !self.run {
             return Err(usage("--no-grace requires --run"));
+        }
+        if self.abandon_whole && (!self.run || self.id.is_none()) {
+            return Err(usage("--abandon-whole requires --run and --backend"));
         }
         Ok(())
     }

@@ -187,6 +187,9 @@ pub(crate) struct PathPolicyChange {
     pub contents: u64,
     /// Backends that the policy names but the volume does not have.
     pub unknown_backends: Vec<String>,
+    /// Present if a backend has stopped getting every file: which one, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The result of changing the volume's policy.
@@ -199,6 +202,9 @@ pub(crate) struct VolumePolicyChange {
     pub policy: String,
     /// Number of pins to which the policy was applied.
     pub contents: u64,
+    /// Present if a backend has stopped getting every file: which one, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The response to [`ExplainPolicy`]. The released [`Explanation`] can read it, but omits a

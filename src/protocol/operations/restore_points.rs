@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::protocol::request::{Request, request};
+use crate::types::counted;
 use crate::types::error::{Result, usage};
 
 /// The largest [`CompareTrees::limit`].
@@ -181,12 +182,38 @@ pub(crate) struct RestoredPath {
     pub removed: u64,
     /// Number of newer names that were kept. A directory counts once.
     pub kept: u64,
-    /// Number of files whose content is no longer stored.
+    /// Number of files that were left out, because their content cannot be read.
     pub lost_files: u64,
     /// The first of those files.
     pub lost: Vec<String>,
+    /// Number of those files that an unreachable backend has. The others are no longer stored.
+    #[serde(default)]
+    pub unreachable_files: u64,
+    /// The ids of such backends.
+    #[serde(default)]
+    pub unreachable_backends: Vec<String>,
     /// Number of files that were not restored because a directory has their name now.
     pub blocked: u64,
     /// The restore point that has the state before a restore in place.
     pub undo: Option<String>,
+}
+
+impl RestoredPath {
+    /// Says why files were left out, as the start of a sentence.
+    pub fn omission(&self) -> String {
+        let files = |count| counted(count, "file", "files");
+        let gone = self.lost_files.saturating_sub(self.unreachable_files);
+        let mut clauses = Vec::new();
+        if gone > 0 {
+            clauses.push(format!("the content of {} is no longer stored", files(gone)));
+        }
+        if self.unreachable_files > 0 {
+            clauses.push(format!(
+                "the content of {} is on an unreachable backend ({})",
+                files(self.unreachable_files),
+                self.unreachable_backends.join(", ")
+            ));
+        }
+        clauses.join(", and ")
+    }
 }

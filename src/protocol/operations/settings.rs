@@ -120,4 +120,7 @@ pub(crate) struct ChangedSettings {
     pub contents: Option<u64>,
     /// The given keys that take effect at the next mount.
     pub at_next_mount: Vec<String>,
+    /// Present if a backend has stopped getting every file: which one, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }

@@ -153,7 +153,7 @@ struct LocalBlocks {
     leaves: Vec<(Location, Cid)>,
     nodes: Vec<(Location, Cid)>,
     /// The blocks that they link to and that are not stored.
-    missing: usize,
+    missing: Vec<Cid>,
 }
 
 impl LocalBlocks {
@@ -299,7 +299,12 @@ impl Evictor {
     }
 
     pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool> {
-        Ok(self.held(root)?.missing == 0)
+        Ok(self.missing_blocks(root)?.is_empty())
+    }
+
+    /// Returns the roots of the parts of a content that the local store lacks.
+    pub(crate) fn missing_blocks(&self, root: &Cid) -> Result<Vec<Cid>> {
+        Ok(self.held(root)?.missing)
     }
 
     /// Downloads these contents into the cache, and evicts others for them.
@@ -319,8 +324,8 @@ impl Evictor {
             let mut missing = 0;
             for root in std::mem::take(&mut left) {
                 let held = self.held(&root)?;
-                missing += held.missing;
-                left.extend((held.missing > 0).then_some(root));
+                missing += held.missing.len();
+                left.extend((!held.missing.is_empty()).then_some(root));
             }
             if left.is_empty() {
                 return Ok(());
@@ -480,7 +485,7 @@ impl Evictor {
                 continue;
             }
             let Some(place) = self.store.locate(&id)? else {
-                held.missing += 1;
+                held.missing.push(id);
                 continue;
             };
             if id.codec() != cid::DAG_PB {
@@ -507,6 +512,7 @@ impl Evictor {
                 self.mark_content(&mut mark, &base, true)?;
             }
         }
+        let is_writer = !self.shared.registry.is_following();
         let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
             if record.refs > 0 && stays(root, record) {
@@ -514,6 +520,9 @@ impl Evictor {
                 let elsewhere = record.good_copies().next().is_some();
                 let partial = elsewhere || self.shared.registry.is_following();
                 outcome = self.mark_content(&mut mark, root, partial);
+            } else if record.refs == 0 && record.copies.is_empty() && is_writer {
+                // Local garbage collection keeps such a content if a restore point needs it.
+                outcome = self.mark_local_blocks(&mut mark, root);
             }
             if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
@@ -522,6 +531,10 @@ impl Evictor {
         })?;
         outcome?;
         Ok(mark)
+    }
+
+    fn mark_local_blocks(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
+        mark.content(root, true, &mut |id| self.shared.fetcher.here(id))
     }
 
     /// Marks a pin's blocks. If `partial`, subtrees whose node is not stored locally are skipped.

@@ -279,7 +279,8 @@ impl Checkpointer {
         }
     }
 
-    fn note_awaited(&self, sequence: u64) {
+    /// Ends the batching delay of a checkpoint.
+    pub(in crate::replication) fn note_awaited(&self, sequence: u64) {
         let mut state = self.state.lock();
         if state.awaited < sequence {
             state.awaited = sequence;

@@ -77,7 +77,7 @@ impl Follower {
         if is_complete || absent_voters.is_some() {
             patches.release_lost_chains(namespace)?;
         }
-        let unsent = roll_back(namespace, &checked.unsent, &incomplete)?;
+        let unsent = roll_back(namespace, &checked.unsent, &incomplete)?.unsent;
         if absent_voters.is_some() && unsent.missing.count > 0 {
             remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
         }

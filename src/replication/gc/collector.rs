@@ -15,13 +15,15 @@ use super::sweep::{Owners, Sweep};
 use super::tracker::Tracker;
 use crate::backends::{Backend, ErrorKind, Topic};
 use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{ContentRecord, InodeRecord, PinState};
+use crate::metadata::{ContentRecord, EventKind, MetadataError, Need};
 use crate::replication::backend::status::BackendState;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::checkpoint::event_files;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{Heads, manifest_names, manifest_prefix, volume_of};
+use crate::replication::history_data::retention::Retention;
+use crate::replication::history_data::whole::is_recorded;
 use crate::replication::machine::Content;
 use crate::replication::ownership::claim_prefix;
 use crate::replication::replicator::Replicator;
@@ -45,6 +47,9 @@ const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long to wait for the checkpoint to reach the backend, while it is not being uploaded.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
+
+/// How long to wait for a full backend, which may still have room for a checkpoint.
+const FULL_CHECKPOINT_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Polling interval for those waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -173,6 +178,9 @@ impl BackendCollector {
         self.checkpointer.serve_backends();
         pass.refuse(mode)?;
         fetch_missing_roots(shared)?;
+        if matches!(mode, CollectMode::Delete(_)) {
+            pass.end_old_whole_points()?;
+        }
         let _watch = tracker.watch().ok_or_else(|| no("another GC pass is running there"))?;
         // Force senders to query every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
@@ -335,6 +343,7 @@ impl Pass<'_> {
     /// then its checkpoint may name deleted files whose blocks are gone.
     fn write_checkpoint(&self) -> Result<()> {
         let sequence = self.checkpointer.write_local()?;
+        self.checkpointer.note_awaited(sequence);
         let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
         let is_full = || {
             let places = self.shared.registry.places();
@@ -355,6 +364,60 @@ impl Pass<'_> {
         Ok(())
     }
 
+    /// Ends the whole points that the backend need not keep: all of them if it holds only a share of
+    /// the files now, or else those before the newest, once that is recorded there.
+    fn end_old_whole_points(&self) -> Result<()> {
+        let namespace = &self.shared.namespace;
+        let points = namespace.points.list();
+        let marks = points.whole_on(self.id);
+        let Some((newest, mark)) = marks.last() else { return Ok(()) };
+
+        if self.holds_only_a_share()? {
+            namespace.whole.forget(self.id)?;
+            let detail = "it no longer gets every file, so it keeps no whole state";
+            let events = &self.shared.options.events;
+            events.emit_at(EventKind::SettingChanged, self.id, self.id.as_str(), detail);
+            return Ok(());
+        }
+        if marks.len() == 1 {
+            return Ok(());
+        }
+
+        // Only a full backend may still lack the checkpoint after this. It has all data of the newer
+        // point, and gets the checkpoint as soon as this pass has made room.
+        self.write_checkpoint()?;
+        let mut deadline = LevelDeadline::new(Patience::WhileUploading, FULL_CHECKPOINT_DEADLINE);
+        while !is_recorded(self.checkpointer, mark)
+            && !deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id))
+        {
+            self.check_running()?;
+            self.shared.calls.pause(POLL_INTERVAL);
+        }
+
+        match namespace.whole.unmark_before(self.id, newest.number) {
+            // A newer point has taken its place meanwhile, and the next pass continues from there.
+            Err(MetadataError::NotFound) => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    /// Returns whether a policy keeps any referenced content off the backend.
+    fn holds_only_a_share(&self) -> Result<bool> {
+        let places = self.shared.registry.places();
+        if !places.gets_every_file(self.id, &self.shared.policies.base()) {
+            return Ok(true);
+        }
+
+        let mut is_excluded = false;
+        self.shared.namespace.each_content(&mut |_, record| {
+            is_excluded = record.refs > 0
+                && !self.has_replica_record(record)
+                && !places.gets_every_file(self.id, &self.shared.machine.policy_of(record));
+            if is_excluded { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(is_excluded)
+    }
+
     /// Runs the mark phase. Returns the live blocks, the blocks of unreferenced pins that still
     /// record a replica on the backend, and the pins whose replica there is released and may be
     /// deleted.
@@ -370,6 +433,10 @@ impl Pass<'_> {
             self.shared.machine.lanes().lock().all_in_hand().into_iter().collect();
         for root in &in_hand {
             self.mark_content(&mut mark, root)?;
+        }
+        let unqueued = self.shared.unqueued_uploads.lock().clone();
+        for root in &unqueued {
+            self.keep_part(&mut mark, root)?;
         }
         for (_, staged) in namespace.staged()? {
             if let Some(base) = staged.base {
@@ -394,50 +461,31 @@ impl Pass<'_> {
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         outcome?;
-        let mut outcome = Ok(());
-        // Read after the pins, so that content that was released meanwhile is in one of the two.
-        for base in namespace.chains.all().values().filter_map(|chain| chain.base) {
-            self.keep_part(&mut mark, &base)?;
-        }
-        namespace.policies.each_inode(&mut |_, inode| {
-            outcome = self.keep_fallback(&mut mark, inode);
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        outcome?;
-        let mut keep_version = |root: &Cid| {
+
+        let retention = Retention::new(namespace, self.shared.registry.places());
+        namespace.needed.each(&mut |root, needs| {
             self.check_running()?;
-            let record = namespace.content(root)?;
-            match record.filter(|record| record.refs == 0 && self.has_replica_record(record)) {
-                Some(_) => self.keep_part(&mut mark, root),
-                None => Ok(()),
+            if retention.is_kept_on(self.id, root, needs)?
+                || self.is_unsent_edit(&retention, root, needs)?
+            {
+                self.keep_part(&mut mark, root)?;
             }
-        };
-        namespace.versions.each_file_version(&mut |version| keep_version(&version.root))?;
-        for delta in
-            namespace.deltas.version_deltas()?.values().filter(|one| one.previous.is_none())
-        {
-            delta.base.iter().try_for_each(&mut keep_version)?;
-        }
+            Ok::<(), ReplicationError>(())
+        })?;
         Ok((mark, spared, released))
     }
 
-    /// Marks the content that a recovery from this backend would fall back on, while the file's
-    /// newest content is still on its way.
-    fn keep_fallback(&self, mark: &mut Mark, inode: &InodeRecord) -> Result<()> {
-        let Some((newest, former)) = inode.content.zip(inode.former) else { return Ok(()) };
-        self.check_running()?;
-        let namespace = &self.shared.namespace;
-        if !namespace.content(&former)?.is_some_and(|record| self.has_replica_record(&record)) {
-            return Ok(());
-        }
-        let Some(record) = namespace.content(&newest)? else { return Ok(()) };
-        let is_lagging = !record.is_elsewhere()
-            || matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
-            || namespace.queue_row(&newest)?.is_some();
-        if is_lagging && !self.has_replica_record(&record) {
-            self.keep_part(mark, &former)?;
-        }
-        Ok(())
+    /// Returns whether a version is kept only as local changes to blocks on the backends.
+    fn is_unsent_edit(
+        &self,
+        retention: &Retention<'_>,
+        root: &Cid,
+        needs: &[Need<'_>],
+    ) -> Result<bool> {
+        let is_kept =
+            |record: ContentRecord| !record.is_here() && retention.is_kept_locally(&record, needs);
+        Ok(self.shared.namespace.content(root)?.is_some_and(is_kept)
+            && self.shared.fetcher.here(root)?.is_some())
     }
 
     pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<()> {

@@ -5,8 +5,8 @@
 //! 1. Start tracking the blocks that are uploaded or queried ([`Tracker`]), and wait for metadata
 //!    uploads in flight.
 //! 2. Mark the live blocks: referenced pins (except released replicas that can be deleted), work in
-//!    progress, and everything reachable from this volume's names on the backend. An unreadable
-//!    node aborts the pass.
+//!    progress, what the list of needed contents keeps there, and everything reachable from this
+//!    volume's names on the backend. An unreadable node aborts the pass.
 //! 3. Publish a checkpoint that references no dead block.
 //! 4. Delete released replicas, confirming the remaining replicas before each batch. Blocks shared
 //!    with an unreferenced pin that still records a replica on the backend are spared.

@@ -463,7 +463,10 @@ impl Journal {
             match decision {
                 Decision::Wait => {}
                 Decision::Succeed => break Receipt::Stored,
-                Decision::Degrade => break Receipt::Late,
+                Decision::Degrade => {
+                    self.shared.note_unreplicated_acknowledgement()?;
+                    break Receipt::Late;
+                }
                 Decision::Fail(Requirement { have, want, .. }) => {
                     let reason = "the backends are too slow".to_owned();
                     return Err(ReplicationError::BelowLevel { have, want, reason });

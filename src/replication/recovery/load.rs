@@ -87,7 +87,7 @@ pub fn recover(
     let only = Surveyed::read(BackendId::local(), Arc::clone(&source.backend), volume, bridge)?;
     let mut survey = Survey { volume, bridge: bridge.clone(), backends: vec![only] };
     let loaded = load_newest(&mut survey, namespace, checkpoints, &source.backend.location())?;
-    let recovered = loaded.check(namespace, &survey)?;
+    let (recovered, _) = loaded.check(namespace, &survey)?;
     namespace.forget_backend(&BackendId::local())?;
     Ok(recovered)
 }
@@ -131,8 +131,8 @@ pub(crate) struct Loaded {
 impl Loaded {
     /// Checks the replica records against the backends. A file whose content never reached a
     /// backend is rolled back to its previous content. Unless every backend has answered, that is
-    /// left pending.
-    pub fn check(mut self, namespace: &Namespace, survey: &Survey) -> Result<Recovered> {
+    /// left pending. Also returns whether that may have undone an acknowledged change.
+    pub fn check(mut self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
         if !is_conclusive || !self.is_covered_by(survey) {
@@ -144,8 +144,9 @@ impl Loaded {
         if self.has_whole_journal {
             patches.release_lost_chains(namespace)?;
         }
-        self.recovered.unsent = roll_back(namespace, &unsent, &incomplete)?;
-        Ok(self.recovered)
+        let rolled_back = roll_back(namespace, &unsent, &incomplete)?;
+        self.recovered.unsent = rolled_back.unsent;
+        Ok((self.recovered, rolled_back.has_undone_acknowledged))
     }
 
     /// Returns whether every backend of the checkpoint is in the survey. One whose id is unknown is

@@ -1,8 +1,8 @@
 //! Rolls back files whose latest content was never uploaded from the lost disk.
 //!
 //! When writes do not wait for replicas, a checkpoint can reach a backend before the data that it
-//! references. Such a file is rolled back to its last replicated content, which its inode records
-//! in [`InodeRecord::former`], or to the state that its patches in the journal give.
+//! references. Such a file is rolled back to the newest earlier content that a backend has, or to the
+//! state that its patches in the journal give.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use super::pending::unplaced_contents;
 use super::survey::Survey;
 use crate::content::is_self_contained;
 use crate::metadata::{
-    Catalog, Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace,
+    Catalog, Chain, ContentCommit, ContentRecord, Fallbacks, InodeRecord, MetadataError, Namespace,
 };
 use crate::replication::error::Result;
 use crate::replication::journal::patches::SavedPatches;
@@ -70,9 +70,8 @@ pub(crate) fn rewind_to_chains(
             if is_readable || edits.is_empty() || (!is_whole && sealed.is_elsewhere()) {
                 continue;
             }
-            let former = Some(chain.base.unwrap_or_else(cid::of_nothing));
-            if !restore_fallback(&namespace.catalog, ino, &InodeRecord { former, ..inode.clone() })?
-            {
+            let base = chain.base.unwrap_or_else(cid::of_nothing);
+            if !restore_content(&namespace.catalog, ino, &inode, base)? {
                 continue;
             }
             is_whole &= chain.ends_at(inode.size, inode.mtime);
@@ -87,16 +86,40 @@ pub(crate) fn rewind_to_chains(
     Ok(incomplete)
 }
 
+/// The result of [`roll_back`].
+#[derive(Debug, Default)]
+pub(crate) struct RolledBack {
+    pub unsent: Unsent,
+    /// One of these changes may have been acknowledged, so the tree may mix moments.
+    pub has_undone_acknowledged: bool,
+}
+
+/// Returns whether a program may have been told that the present content of a file is safe.
+pub(crate) fn may_be_acknowledged(
+    namespace: &Namespace,
+    inode: &InodeRecord,
+) -> Result<bool, MetadataError> {
+    let record = inode.content.map(|root| namespace.content(&root)).transpose()?.flatten();
+    if record.iter().flat_map(|record| &record.copies).any(|copy| !copy.backend.is_local()) {
+        return Ok(true);
+    }
+    // A rename or a new link moves the change time on.
+    let created_s = record.map(|record| record.created_s).filter(|created_s| *created_s > 0);
+    let written_s = created_s.unwrap_or(i64::MAX).min(inode.ctime.seconds);
+    namespace.facts.has_unreplicated_acknowledgement(written_s)
+}
+
 /// Rolls back every file whose content is in `lost`. Reports those and the `incomplete` ones.
 pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
     incomplete: &HashSet<Ino>,
-) -> Result<Unsent> {
-    let mut unsent = Unsent::default();
+) -> Result<RolledBack> {
+    let mut done = RolledBack::default();
     if lost.is_empty() && incomplete.is_empty() {
-        return Ok(unsent);
+        return Ok(done);
     }
+    let RolledBack { unsent, has_undone_acknowledged } = &mut done;
     let mut seen = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, dentry| {
         let inode = match namespace.inode(dentry.ino) {
@@ -108,15 +131,19 @@ pub(crate) fn roll_back(
             // Only its imported CID is lost, not its entries.
             namespace.catalog.set_directory_blocks(dentry.ino, None)?;
         } else if is_lost && seen.insert(dentry.ino) {
-            let back = restore_fallback(&namespace.catalog, dentry.ino, &inode)?;
+            *has_undone_acknowledged |= may_be_acknowledged(namespace, &inode)?;
+            let back =
+                restore_fallback(&namespace.catalog, &namespace.fallbacks, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;
         } else if incomplete.contains(&dentry.ino) && seen.insert(dentry.ino) {
+            *has_undone_acknowledged |=
+                namespace.facts.has_unreplicated_acknowledgement(inode.ctime.seconds)?;
             unsent.earlier.add(namespace, parent, name)?;
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(unsent)
+    Ok(done)
 }
 
 /// A name of an inode whose content is `root`.
@@ -174,22 +201,49 @@ pub(crate) fn remove_unsent(
     Ok(removed)
 }
 
-/// Restores a file's previous content. Returns whether that succeeded.
+/// Gives a file the newest of its earlier contents that a backend has. Returns whether that succeeded.
 pub(crate) fn restore_fallback(
     catalog: &Catalog,
+    fallbacks: &Fallbacks,
     ino: Ino,
     inode: &InodeRecord,
 ) -> Result<bool, MetadataError> {
-    let former = inode.former.filter(|root| *root != cid::of_nothing());
-    let known = match (former, inode.former, inode.content) {
-        (Some(root), ..) => {
+    if let Some(former) = inode.former
+        && restore_content(catalog, ino, inode, former)?
+    {
+        return Ok(true);
+    }
+
+    let mut stored = Vec::new();
+    for root in fallbacks.earlier_contents(ino)? {
+        if let Some(record) = catalog.content(&root)?.filter(ContentRecord::is_elsewhere) {
+            stored.push((record.created_s, root));
+        }
+    }
+    // Of equally old contents, the first is the newest, and `max_by_key` takes the last.
+    match stored.into_iter().rev().max_by_key(|(created_s, _)| *created_s) {
+        Some((_, root)) => restore_content(catalog, ino, inode, root),
+        None => Ok(false),
+    }
+}
+
+/// Gives a file the content `earlier`, if a backend has it. Returns whether that succeeded.
+fn restore_content(
+    catalog: &Catalog,
+    ino: Ino,
+    inode: &InodeRecord,
+    earlier: Cid,
+) -> Result<bool, MetadataError> {
+    let former = Some(earlier).filter(|root| *root != cid::of_nothing());
+    let known = match (former, inode.content) {
+        (Some(root), _) => {
             catalog.content(&root)?.filter(|known| known.is_elsewhere() || is_self_contained(&root))
         }
         // The file was last acknowledged as empty.
-        (None, Some(_), Some(lost)) => {
+        (None, Some(lost)) => {
             catalog.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })
         }
-        _ => None,
+        (None, None) => None,
     };
     let Some(record) = known else { return Ok(false) };
     let commit = ContentCommit {

@@ -82,6 +82,9 @@ pub(crate) async fn wait(
             if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
                 shared.registry.refuse_if_fenced()?;
             }
+            if decision == Decision::Degrade {
+                shared.note_unreplicated_acknowledgement()?;
+            }
             match decision {
                 Decision::Wait => {}
                 Decision::Succeed if progress.held >= usize::from(policy.target) => {

@@ -357,7 +357,7 @@ fn are_skipped_verified(
     Ok(false)
 }
 
-fn send(
+pub(in crate::replication) fn send(
     shared: &Shared,
     (id, down): (&BackendId, Cancel),
     tasks: &[Task],

@@ -1,4 +1,4 @@
-//! Detects where a burst of changes begins, and whether it destroys much of the volume.
+//! Detects where a burst of changes begins.
 //!
 //! A burst begins after a quiet time without any change. Since some volumes are never quiet, one also
 //! begins with a removal after a quiet time without removals. Temporary files are removed all the
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::metadata::{InodeRecord, RestorePoint, RestorePoints};
-use crate::types::{FileKind, Ino, Timestamp};
+use crate::metadata::InodeRecord;
+use crate::types::Timestamp;
 
 /// A file that was modified more recently than this may be a temporary one.
 const TEMPORARY_S: i64 = 10;
@@ -33,43 +33,6 @@ pub(crate) enum BurstSign {
     Weak,
 }
 
-/// A mass change overwrites or deletes one file in this many, and at least [`MIN_LOST_FILES`].
-const LOST_SHARE: u64 = 4;
-const MIN_LOST_FILES: u64 = 20;
-/// Losses count together if they are no further apart than this, for up to [`MAX_RUN`].
-const MAX_GAP: Duration = Duration::from_mins(1);
-const MAX_RUN: Duration = Duration::from_mins(15);
-
-/// A large share of the files of a restore point was overwritten or deleted within minutes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MassChange {
-    /// The number of the point before it.
-    pub point: u64,
-    pub lost_files: u64,
-}
-
-/// Files of one restore point that were lost in close succession.
-struct Run {
-    point: RestorePoint,
-    began: Instant,
-    latest: Instant,
-    files: u64,
-}
-
-impl Run {
-    /// Counts a loss if the point has that version, so that a file counts once however often it is
-    /// written. Returns the mass change that it completes.
-    fn count(&mut self, ino: Ino, record: &InodeRecord, now: Instant) -> Option<MassChange> {
-        let point = &self.point;
-        if ino.0 >= point.first_new_ino || record.mtime.as_nanos() > point.created.as_nanos() {
-            return None;
-        }
-        (self.latest, self.files) = (now, self.files + 1);
-        (self.files == MIN_LOST_FILES.max(point.files / LOST_SHARE))
-            .then_some(MassChange { point: point.number, lost_files: self.files })
-    }
-}
-
 /// Notes an event at `now`, and returns whether `quiet` has passed since the `last` one.
 fn is_first(last: &mut Option<Instant>, now: Instant, quiet: Duration) -> bool {
     last.replace(now).is_none_or(|last| now - last >= quiet)
@@ -82,9 +45,6 @@ struct State {
     overwritten: Option<Instant>,
     /// The time at which all permits are available again.
     replenished: Option<Instant>,
-    /// The oldest run that still goes on, and that of the newest point, which has newer files.
-    runs: Vec<Run>,
-    mass_changes: Vec<MassChange>,
     /// Number of restores in progress, whose replacements are no losses.
     restores: u32,
 }
@@ -196,36 +156,14 @@ impl Bursts {
         replenished.is_some()
     }
 
-    /// Notes that a file with this `record` is about to be overwritten or deleted.
-    pub fn note_loss(&self, points: &RestorePoints, ino: Ino, record: &InodeRecord) {
-        if !self.is_enabled() || record.kind != FileKind::File || record.nlink > 1 {
-            return;
-        }
-        let now = Instant::now();
-        let points = points.list();
-        let mut state = self.state.lock();
-        let Some(newest) = points.newest().filter(|_| state.restores == 0) else { return };
-        let State { runs, mass_changes, .. } = &mut *state;
-        runs.retain(|run| {
-            run.files > 0 && now - run.latest <= MAX_GAP && now - run.began <= MAX_RUN
-        });
-        if runs.last().is_none_or(|run| run.point.number != newest.number) {
-            runs.truncate(1);
-            runs.push(Run { point: newest.clone(), began: now, latest: now, files: 0 });
-        }
-        // A run completes one change, and the list is emptied every second.
-        mass_changes.extend(runs.iter_mut().filter_map(|run| run.count(ino, record, now)));
-    }
-
     /// Declares the losses that follow to be what the user asked for.
     pub fn intend_losses(&self) -> IntendedLosses<'_> {
         self.state.lock().restores += 1;
         IntendedLosses(self)
     }
 
-    /// Returns the mass changes that have not been reported yet.
-    pub fn take_mass_changes(&self) -> Vec<MassChange> {
-        std::mem::take(&mut self.state.lock().mass_changes)
+    pub fn are_losses_intended(&self) -> bool {
+        self.state.lock().restores > 0
     }
 }
 

@@ -23,7 +23,7 @@ use crate::metadata::{ContentCommit, InodeRecord, MetadataError, TreeView};
 use crate::store::Hold;
 use crate::types::{Cid, Ino, Timestamp};
 
-pub(crate) use self::bursts::{BurstSign, MassChange};
+pub(crate) use self::bursts::BurstSign;
 
 /// A directory tree, or one file, at one moment.
 pub(crate) struct Cut<'v> {

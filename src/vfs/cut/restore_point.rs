@@ -101,6 +101,20 @@ impl PointMaker {
         Ok(self.points.unchanged_state()?.filter(|_| !is_written))
     }
 
+    /// Creates an unlisted point, unless the newest point has the present state.
+    pub fn ensure_current(&self) -> Result<()> {
+        let mut state = self.point.lock();
+        self.finish_begun(&mut state)?;
+        let is_written = state.writes != self.bursts.writes();
+        drop(state);
+
+        let newest = self.points.list().newest_finished().map(|point| point.number);
+        if is_written || !newest.map_or(Ok(false), |number| self.points.is_current(number))? {
+            self.create(PointKind::Unlisted)?;
+        }
+        Ok(())
+    }
+
     /// Completes the point that a request has begun, if any.
     pub fn finish(&self) -> Result<()> {
         self.finish_begun(&mut self.point.lock())
@@ -132,7 +146,6 @@ impl PointMaker {
         let Ok(entry) = self.tree.lookup(parent, name) else { return };
         let Ok(record) = self.inodes.record(entry.ino) else { return };
         self.before_removal(&record);
-        self.bursts.note_loss(&self.points, entry.ino, &record);
     }
 
     /// Returns whether a request may wait while the uncommitted data is sealed: there is little of

@@ -14,12 +14,12 @@ use std::time::Instant;
 
 use rustix::io::Errno;
 
-use crate::metadata::{Catalog, Chain, Chains, Tree};
+use crate::metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
 use crate::replication::{
     Checkpointer, Journal, Level, Patience, Policy, Quorum, Receipt, ReplicationError, Replicator,
     WaitOn, WriteResult,
 };
-use crate::runtime::{Step, failpoint};
+use crate::runtime::{Clock, Step, failpoint};
 use crate::store::Staging;
 use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino};
@@ -71,6 +71,8 @@ component! {
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        facts: Arc<VolumeFacts> = Arc::clone(&shared.namespace.facts),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         journal: Arc<Journal> = Arc::clone(&shared.journal),
@@ -155,10 +157,12 @@ impl Syncs {
         }
     }
 
+    /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.
     pub fn sync_with(
         &self,
         ino: Ino,
         patience: Patience,
+        before_metadata: &dyn Fn(),
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WriteResult> {
         self.committer.commit_all()?;
@@ -187,6 +191,7 @@ impl Syncs {
             progress(done, done + stack.len() as u64);
         }
         self.sealer.release_chains(self.chains.all(), true)?;
+        before_metadata();
         Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
     }
 
@@ -293,6 +298,9 @@ impl SyncRequest {
                 // unlink needs to be made durable.
                 self.syncs.flusher.persist()?;
                 return Ok(Step::Done(()));
+            }
+            if self.is_local() && self.handle.options.write {
+                self.syncs.facts.note_unreplicated_acknowledgement(self.syncs.clock.now())?;
             }
             if self.is_local() && self.syncs.sync_staged(&self.handle)? {
                 self.syncs.flusher.persist()?;

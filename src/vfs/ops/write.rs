@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use rustix::io::Errno;
 
-use crate::metadata::{Catalog, ContentCommit, ContentRecord, RestorePoints, Tree};
+use crate::metadata::{Catalog, ContentCommit, ContentRecord, Tree};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::{LocalStore, Staging};
@@ -42,7 +42,6 @@ component! {
         restore_points: &Arc<PointMaker>,
     ) {
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
-        points: Arc<RestorePoints> = Arc::clone(&shared.namespace.points),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
@@ -119,9 +118,6 @@ impl FileWriter {
         self.budget.admit(cost)?;
         let end = at.saturating_add(data.len() as u64);
         let len = end.max(state.record().size);
-        if at < state.record().size && !state.is_dirty() {
-            self.bursts.note_loss(&self.points, handle.node.ino, state.record());
-        }
         self.change(&handle.node, state, len, |staging, base| staging.write_at(at, data, base))?;
         state.unjournaled_mut().wrote(at..end);
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
@@ -208,9 +204,6 @@ impl FileWriter {
             self.restore_points.before_removal(&before);
         }
         let mut state = self.locks.write_node(node)?;
-        if size < state.record().size && !state.is_dirty() {
-            self.bursts.note_loss(&self.points, node.ino, state.record());
-        }
         if state.record().size == size
             && state.staging().is_none()
             && state.record().content.is_none()

@@ -126,6 +126,11 @@ impl Committer {
             .map_err(|e| VfsError::Replication(e.into()))
     }
 
+    /// Ends the commit threads, which may otherwise keep each other and the volume's files open.
+    pub fn stop(&self) {
+        self.commit_queue.stop();
+    }
+
     /// Queues a file for commit without waiting for the result.
     pub fn commit_later(&self, node: &Arc<Node>) {
         self.commit_queue.push(node, None);

@@ -8,13 +8,16 @@
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use rustix::io::Errno;
 
 use super::commit::Committer;
 use super::staged::Flusher;
 use super::stranded::StrandedFiles;
 use crate::metadata::{
-    Catalog, Chain, Chains, Database, EventKind, InodeRecord, MetadataError, StagedRecord,
-    StagedRows, Tree,
+    Catalog, Chain, Chains, Database, EventKind, Fallbacks, InodeRecord, MetadataError,
+    StagedRecord, StagedRows, Tree,
 };
 use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback};
 use crate::runtime::failpoint;
@@ -26,8 +29,10 @@ use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::NodeTable;
+use crate::vfs::node::{Failures, Node, NodeTable};
+use crate::vfs::node_state::NodeState;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
 
@@ -40,6 +45,7 @@ component! {
         committer: &Arc<Committer>,
     ) {
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        fallbacks: Arc<Fallbacks> = Arc::clone(&shared.namespace.fallbacks),
         chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         db: Arc<Database> = Arc::clone(&shared.namespace.db),
         staged_rows: Arc<StagedRows> = Arc::clone(&shared.namespace.staging),
@@ -48,6 +54,7 @@ component! {
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        captures: Arc<Captures> = Arc::clone(&shared.captures),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
         kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
@@ -228,14 +235,20 @@ impl CrashRecovery {
     /// Replaces the content `lost` of an inode by its previous one.
     pub fn roll_back(&self, ino: Ino, lost: &Cid) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
+        let is_stuck = self.is_stuck_on_its_base(&node);
         let mut state = node.state.write();
         let inode = self.tree.inode(ino)?;
-        let outcome = if state.is_dirty() || inode.content != Some(*lost) {
+        let is_rewritten =
+            state.is_dirty() && (!is_stuck || node.opens.load(Ordering::Acquire) > 0);
+        self.captures.before_change(ino, &mut state);
+
+        let outcome = if is_rewritten || inode.content != Some(*lost) {
             Rollback::NotNeeded
         } else if inode.kind == FileKind::Directory {
             self.catalog.set_directory_blocks(ino, None)?;
             Rollback::NotNeeded
-        } else if restore_fallback(&self.catalog, ino, &inode)? {
+        } else if restore_fallback(&self.catalog, &self.fallbacks, ino, &inode)? {
+            self.discard_staged(&node, &mut state)?;
             Rollback::Restored
         } else {
             Rollback::NoFallback
@@ -249,6 +262,28 @@ impl CrashRecovery {
         self.inodes.forget_directory_cids();
         self.kernel.invalidate_attributes(ino);
         Ok(outcome)
+    }
+
+    /// Returns whether a file has changes, such as patches from the journal, that cannot be committed
+    /// because its content cannot be read.
+    fn is_stuck_on_its_base(&self, node: &Arc<Node>) -> bool {
+        let has_base = node.state.read().staging().is_some_and(|staging| staging.base_size() > 0);
+        let commit = || self.replicator.block_on(self.committer.begin_commit(node));
+        has_base && commit().is_err_and(|error| error.errno().0 == Errno::IO.raw_os_error())
+    }
+
+    /// Drops the changes to a content that has been replaced, and the errors that they have caused.
+    fn discard_staged(&self, node: &Node, state: &mut NodeState) -> Result<()> {
+        let Some(staging) = state.take_staging() else { return Ok(()) };
+        self.budget.account_dirty_bytes(state);
+        state.set_chain(None);
+        state.mark_clean(None);
+        node.pending.clear();
+        *node.failures.lock() = Failures::default();
+
+        // The row that names the staging file must be gone first.
+        self.db.persist()?;
+        Ok(staging.discard()?)
     }
 
     /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,

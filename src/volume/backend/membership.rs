@@ -8,7 +8,9 @@ use std::time::Duration;
 use crate::backends::BackendSpec;
 use crate::config::Config;
 use crate::metadata::{EventKind, Namespace};
-use crate::replication::{BackendList, Checkpointer, Events, Registry, Tombstone};
+use crate::replication::{
+    AlarmKind, BackendList, Checkpointer, Events, Registry, Tombstone, WHOLE_POINT_ALARM,
+};
 use crate::runtime::{Bridge, failpoint};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, VolumeId};
@@ -75,6 +77,7 @@ impl Membership {
         self.registry.remove(id);
         failpoint::reach("daemon.remove.configured");
         clear_backend_records(&self.namespace, id)?;
+        self.events.clear(AlarmKind::Capacity, &format!("{id}{WHOLE_POINT_ALARM}"));
         self.events.emit(EventKind::BackendRemoved, id.as_str(), "");
         self.events.flush();
         Ok(())
@@ -83,6 +86,7 @@ impl Membership {
 
 /// Durably deletes the replica records and the state of backend `id`.
 pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
+    namespace.whole.forget(id).map_err(failed)?;
     namespace.forget_backend(id).map_err(failed)?;
     namespace.set_backend_record(id, None).map_err(failed)?;
     namespace.engine().persist().map_err(failed)

@@ -12,8 +12,8 @@
 //! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
 //! unknown, so no block is provably dead.
 //!
-//! Unreferenced content that a restore point needs and that no backend has is kept, unless the disk
-//! is nearly full.
+//! Unreferenced content that a restore point needs and that no reachable backend has is kept, unless
+//! the disk is nearly full. The row of a content stays for as long as any backend must keep it.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -27,7 +27,9 @@ use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::ContentError;
 use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
 use crate::replication::machine::apart;
-use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
+use crate::replication::{
+    Checkpointer, Events, Evictor, Mark, Replicator, Retention, staged_files,
+};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
 use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
@@ -35,10 +37,14 @@ use crate::types::error::{Error, Result, failed};
 use crate::types::{BackendId, ByteSize, Cid, Timestamp};
 use crate::volume::handle::Volume;
 
-/// Number of unreferenced roots removed per batch.
+/// Number of content rows examined per batch.
 const REMOVE_BATCH: usize = 1024;
 /// Maximum number of unreferenced local pins that one pass considers while restore points exist.
 const MAX_CANDIDATES: usize = 200_000;
+/// The earlier versions in a cache may take at most this part of it.
+const CACHE_DIVISOR: u64 = 4;
+/// Memory limit of the set of needed rows. Beyond that, some others stay too.
+const NEEDED_ROWS_BYTES: u64 = 8 << 20;
 /// How often the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between passes triggered by the amount of garbage or by unfinished work.
@@ -49,8 +55,8 @@ const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 const NOTE_INTERVAL: Duration = Duration::from_hours(3 * 24);
 
-/// Returns how long unreferenced pins are remembered, in seconds: two backend passes with their
-/// grace periods, plus a week for an unreachable backend.
+/// Returns how long the pins that nothing needs are remembered, in seconds: two backend passes with
+/// their grace periods, plus a week for an unreachable backend.
 fn trash_retention_s(config: &ReplicationConfig) -> i64 {
     let passes = config.collect_interval_s.saturating_add(config.collect_grace_s) * 2;
     i64::try_from(passes.saturating_add(7 * 86_400)).unwrap_or(i64::MAX)
@@ -61,6 +67,7 @@ pub(crate) struct Collector {
     namespace: Arc<Namespace>,
     store: Arc<LocalStore>,
     replicator: Arc<Replicator>,
+    evictor: Arc<Evictor>,
     checkpointer: Arc<Checkpointer>,
     events: Events,
     shutdown: Shutdown,
@@ -109,6 +116,7 @@ impl Collector {
             namespace: Arc::clone(&volume.namespace),
             store: Arc::clone(&volume.store),
             replicator: Arc::clone(&volume.replicator),
+            evictor: Arc::clone(&volume.evictor),
             checkpointer: Arc::clone(&volume.checkpointer),
             events: volume.events.clone(),
             shutdown,
@@ -131,6 +139,7 @@ impl Collector {
         // A pass leaves content for restore points while there is room, and blocks that were used
         // recently. So on a full disk it is repeated without new garbage, at growing intervals.
         let mut repeat_when_full = MIN_INTERVAL_WHEN_FULL;
+        let mut repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
         let schedule = Schedule::new(
             POLL_INTERVAL.min(self.interval),
             self.shutdown.clone(),
@@ -142,7 +151,12 @@ impl Collector {
             let commits = self.namespace.commits();
             let unchanged = activity.is_idle() && collected_at == Some(commits);
             let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { regular };
+            let is_stuck = self.is_cache_stuck_with_garbage();
+            if !is_stuck {
+                repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
+            }
             let due = since >= interval
+                || (is_stuck && since >= repeat_when_stuck)
                 || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL
                     && (more || garbage_bytes > 0 || (since >= repeat_when_full && !unchanged))
@@ -153,6 +167,7 @@ impl Collector {
             }
             more = false;
             regular = self.interval;
+            repeat_when_stuck = (repeat_when_stuck * 2).min(IDLE_INTERVAL);
             repeat_when_full = if garbage_bytes == 0 && self.is_low_on_space(0) {
                 (repeat_when_full * 2).min(IDLE_INTERVAL)
             } else {
@@ -215,6 +230,13 @@ impl Collector {
         self.store.excess().is_ok_and(|excess| excess > 0)
     }
 
+    /// Returns whether eviction is blocked although no file waits for a backend. It takes only
+    /// referenced contents, so the cause may be earlier versions that were read or kept.
+    fn is_cache_stuck_with_garbage(&self) -> bool {
+        let cache = self.evictor.state();
+        cache.stuck && cache.waits_for_copies_bytes == 0 && cache.waits_for_proof_bytes == 0
+    }
+
     /// Returns whether free space is below a threshold, or the garbage has reached it. The
     /// threshold is a tenth of the disk, at most 1 GiB.
     fn is_low_on_space(&self, garbage_bytes: u64) -> bool {
@@ -242,6 +264,8 @@ impl Collector {
         self.checkpointer.write_local().map_err(failed)?;
         failpoint::reach("daemon.collect.checkpointed");
         self.remove_rows(droppable.as_ref())?;
+        let retention = self.retention();
+        self.namespace.fallbacks.sweep(&|root| retention.is_waiting(root)).map_err(failed)?;
         failpoint::reach("daemon.collect.rows_removed");
         // During shutdown, treat every block as live so that the sweep ends quickly.
         let live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
@@ -261,7 +285,7 @@ impl Collector {
     }
 
     /// Marks every block reachable from a referenced pin, from the base of a staged file, or from
-    /// content that exists only here and in a restore point.
+    /// content that a restore point needs here.
     fn mark(&self) -> Result<Marked, Stop> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
@@ -275,11 +299,11 @@ impl Collector {
             }
         }
         let keeps_versions =
-            !self.namespace.points.list().all.is_empty() && !self.is_low_on_space(0);
+            self.namespace.points.list().newest().is_some() && !self.is_low_on_space(0);
         let mut droppable = keeps_versions.then(HashSet::new);
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
-            match droppable.as_mut().filter(|_| record.is_here()) {
+            match droppable.as_mut().filter(|_| record.refs == 0 && self.is_local(root, record)) {
                 _ if record.refs > 0 => outcome = self.mark_content(&mut mark, root, Some(record)),
                 Some(all) if all.len() < MAX_CANDIDATES => drop(all.insert(*root)),
                 Some(_) => outcome = self.mark_local_blocks(&mut mark, root),
@@ -293,21 +317,53 @@ impl Collector {
         scanned.map_err(failed)?;
         outcome?;
         if let Some(droppable) = &mut droppable {
-            self.namespace.versions.each_file_version(&mut |version| {
-                let root = version.root;
-                if !droppable.contains(&root)
-                    || self.namespace.content(&root)?.is_none_or(|record| record.is_elsewhere())
-                {
-                    return Ok(());
-                }
-                droppable.remove(&root);
-                self.mark_local_blocks(&mut mark, &root)
-            })?;
+            self.keep_versions(&mut mark, droppable)?;
         }
         if mark.is_full() {
             tracing::warn!("the mark set is full; some garbage will not be reclaimed");
         }
         Ok(Marked { live: mark.into_marks(), droppable })
+    }
+
+    fn retention(&self) -> Retention<'_> {
+        Retention::new(&self.namespace, self.replicator.machine().places())
+    }
+
+    /// Returns whether the local store has a content. A cache has no replica records, and nor has an
+    /// unsent edit of a file that is not downloaded. If the index cannot be read, the sweep reports that.
+    fn is_local(&self, root: &Cid, record: &ContentRecord) -> bool {
+        // `contains` would make this pass keep the block.
+        record.is_here() || !matches!(self.store.locate(root), Ok(None))
+    }
+
+    /// Marks the versions that stay in the local store, and takes them out of `droppable`.
+    fn keep_versions(&self, mark: &mut Mark, droppable: &mut HashSet<Cid>) -> Result<(), Stop> {
+        if droppable.is_empty() {
+            return Ok(());
+        }
+        let retention = self.retention();
+        let cache_bytes = self.store.lasting_bytes().map_err(failed)?;
+        let mut room = cache_bytes.map_or(u64::MAX, |bytes| bytes / CACHE_DIVISOR);
+
+        self.namespace.needed.each_in_points(&mut |root, needs| {
+            if !droppable.contains(root) {
+                return Ok(());
+            }
+            let Some(record) = self.namespace.content(root)? else { return Ok(()) };
+            // A version that is stored as deltas is rebuilt when it is needed.
+            let is_delta =
+                !record.is_here() && self.namespace.deltas.version_delta(root)?.is_some();
+            if is_delta
+                || record.stored_bytes() > room
+                || !retention.is_kept_locally(&record, needs)
+            {
+                return Ok(());
+            }
+
+            room -= record.stored_bytes();
+            droppable.remove(root);
+            self.mark_local_blocks(mark, root)
+        })
     }
 
     /// Marks the blocks of unreferenced content, skipping those that are absent.
@@ -349,25 +405,54 @@ impl Collector {
         })
     }
 
+    /// Returns the contents whose rows must not expire. The set may have others too.
+    fn needed_rows(&self) -> Result<MarkSet, MetadataError> {
+        let stats = self.namespace.stats();
+        let rows = MarkSet::new(stats.pins.saturating_mul(4).max(1 << 18), NEEDED_ROWS_BYTES);
+        let retention = self.retention();
+        self.namespace.needed.each(&mut |root, needs| {
+            if retention.is_row_kept(needs)? {
+                rows.insert(root);
+            }
+            Ok::<(), MetadataError>(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Drops the local replicas of the unreferenced contents, and the rows that have expired.
     fn remove_rows(&self, droppable: Option<&HashSet<Cid>>) -> Result<()> {
         let now_s = self.clock.now().seconds;
-        let times =
-            (now_s, now_s.saturating_sub(trash_retention_s(&self.upkeep.read().replication)));
-        let mut roots = Vec::new();
-        let mut outcome = Ok(());
-        let scanned = self.namespace.each_content(&mut |root, record| {
-            let is_kept = record.is_here() && droppable.is_some_and(|all| !all.contains(root));
-            if record.refs == 0 && !is_kept {
-                roots.push(*root);
+        let oldest_s = now_s.saturating_sub(trash_retention_s(&self.upkeep.read().replication));
+        // Most passes find no old row, and need not read the list.
+        let mut needed_rows = None;
+
+        let mut after = None;
+        loop {
+            let page =
+                self.namespace.contents_page(after.as_ref(), REMOVE_BATCH).map_err(failed)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(*last);
+
+            let mut recent = Vec::new();
+            let mut expired = Vec::new();
+            for (root, record) in page.iter().filter(|(_, record)| record.refs == 0) {
+                if droppable.is_some_and(|all| !all.contains(root)) && self.is_local(root, record) {
+                    continue;
+                }
+
+                let is_old = record.accessed_s < oldest_s;
+                if is_old && needed_rows.is_none() {
+                    needed_rows = Some(self.needed_rows().map_err(failed)?);
+                }
+                if is_old && needed_rows.as_ref().is_some_and(|rows| !rows.contains(root)) {
+                    expired.push(*root);
+                } else {
+                    recent.push(*root);
+                }
             }
-            if roots.len() >= REMOVE_BATCH {
-                outcome = self.namespace.remove_unreferenced(&roots, times).map(drop);
-                roots.clear();
-            }
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
-        scanned.map_err(failed)?;
-        outcome.map_err(failed)?;
-        self.namespace.remove_unreferenced(&roots, times).map_err(failed).map(drop)
+
+            self.namespace.remove_unreferenced(&recent, (now_s, i64::MIN)).map_err(failed)?;
+            self.namespace.remove_unreferenced(&expired, (now_s, oldest_s)).map_err(failed)?;
+        }
     }
 }

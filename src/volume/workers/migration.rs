@@ -1,18 +1,30 @@
 //! Advances the migration jobs of `cairn migrate`, `backend replace` and `backend rebalance`.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::replication::{Checkpointer, Journal, Replicator};
+use crate::replication::{Checkpointer, Evacuation, Journal, Replicator, VersionTally};
 use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
 use crate::types::error::{Result, failed};
-use crate::types::{BackendId, ByteSize};
+use crate::types::{BackendId, ByteSize, counted};
 use crate::volume::backend::membership::Membership;
 use crate::volume::handle::Volume;
 
 /// Interval between migration steps.
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between attempts to copy the earlier versions that are left on a draining backend.
+const EVACUATION_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The last attempt to copy the earlier versions off a backend.
+#[derive(Clone, Copy)]
+struct Attempt {
+    at: Instant,
+    left: VersionTally,
+}
 
 /// Runs migration jobs while the volume is open.
 pub(crate) struct MigrationWorker {
@@ -21,6 +33,8 @@ pub(crate) struct MigrationWorker {
     checkpointer: Arc<Checkpointer>,
     journal: Arc<Journal>,
     shutdown: Shutdown,
+    /// For each draining backend that no file needs any more.
+    evacuations: Mutex<HashMap<BackendId, Attempt>>,
 }
 
 impl MigrationWorker {
@@ -31,6 +45,7 @@ impl MigrationWorker {
             checkpointer: Arc::clone(&volume.checkpointer),
             journal: Arc::clone(volume.vfs.journal()),
             shutdown: volume.shutdown.clone(),
+            evacuations: Mutex::default(),
         }
     }
 
@@ -39,16 +54,47 @@ impl MigrationWorker {
         let activity = self.replicator.registry().activity().clone();
         let schedule = Schedule::new(STEP_INTERVAL, self.shutdown.clone(), activity.clone());
         Worker::new("cairn-move").every(schedule, move || {
-            if self.replicator.machine().moves().is_empty() {
-                return Next::Continue;
-            }
-            activity.note();
-            if let Err(failure) = self.step() {
+            let stepped = if self.replicator.machine().moves().is_empty() {
+                self.evacuate_drained()
+            } else {
+                activity.note();
+                self.step()
+            };
+            if let Err(failure) = stepped {
                 tracing::warn!(error = %failure, "migration step failed; retrying");
                 return Next::Backoff(STEP_INTERVAL * 20);
             }
             Next::Continue
         })
+    }
+
+    /// Copies the earlier versions off `from`, unless that was just tried. Returns those that only
+    /// it has.
+    fn evacuate(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
+        let last = self.evacuations.lock().get(from).copied();
+        let is_final = |last: &Attempt| last.left.versions == 0;
+        if let Some(last) =
+            last.filter(|last| is_final(last) || last.at.elapsed() < EVACUATION_INTERVAL)
+        {
+            return Ok(last.left);
+        }
+
+        let left = Evacuation::new(&self.replicator).run(from, successor).map_err(failed)?;
+        self.evacuations.lock().insert(from.clone(), Attempt { at: Instant::now(), left });
+        Ok(left)
+    }
+
+    /// Completes the drains that have moved the replicas of all present files.
+    fn evacuate_drained(&self) -> Result<()> {
+        let places = self.replicator.machine().places();
+        let mut drained: Vec<_> = places.all.iter().filter(|place| place.draining).collect();
+        if !drained.is_empty() {
+            let held = self.membership.namespace.stats().backends;
+            drained.retain(|place| held.get(&place.id).is_none_or(|(copies, _)| *copies == 0));
+        }
+
+        self.evacuations.lock().retain(|id, _| drained.iter().any(|place| place.id == *id));
+        drained.iter().try_for_each(|place| self.evacuate(&place.id, None).map(drop))
     }
 
     /// Returns whether a new backend has the checkpoint and the journaled writes, which may be on no
@@ -66,6 +112,23 @@ impl MigrationWorker {
         Ok(false)
     }
 
+    /// Returns whether a backend has a whole state, and its successor is still on the way to one.
+    fn is_last_whole(&self, from: &BackendId, to: &BackendId) -> Result<bool> {
+        let namespace = &self.membership.namespace;
+        let places = self.replicator.machine().places();
+        let points = namespace.points.list();
+        let has_lost_files = namespace.holdings.coverage().files(|holders| holders.all_bad) > 0;
+        let may_catch_up = namespace.stats().queued > 0 && !has_lost_files;
+
+        let is_whole = |id| !points.whole_on(id).is_empty();
+        let is_waiting = is_whole(from)
+            && !is_whole(to)
+            && places.get(from).is_some_and(|place| place.readable)
+            && places.gets_every_file(to, &self.replicator.policies().base())
+            && may_catch_up;
+        Ok(is_waiting && namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none())
+    }
+
     /// Advances every job by one step and finalizes the completed ones.
     pub(crate) fn step(&self) -> Result<()> {
         for (number, record, report) in self.replicator.move_some().map_err(failed)? {
@@ -74,7 +137,7 @@ impl MigrationWorker {
             }
             let stays: u64 = report.stays.values().sum();
             let mut detail = match record.kind {
-                MoveKind::Replace => "no data remains on the old backend".to_owned(),
+                MoveKind::Replace => "no file depends on the old backend any more".to_owned(),
                 _ => format!("{} files, {}", record.contents, ByteSize(record.bytes)),
             };
             if stays > 0 {
@@ -83,9 +146,20 @@ impl MigrationWorker {
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)
             {
-                if !self.has_every_write(to)? {
+                let left = self.evacuate(from, Some(to))?;
+                let places = self.replicator.machine().places();
+                let is_lost = places.get(from).is_none_or(|place| place.given_up);
+                if (left.versions > 0 && !is_lost)
+                    || self.is_last_whole(from, to)?
+                    || !self.has_every_write(to)?
+                {
                     continue;
                 }
+                if left.versions > 0 {
+                    let versions = counted(left.versions, "earlier version", "earlier versions");
+                    detail = format!("the restore points lose {versions} that only {from} had");
+                }
+
                 failpoint::reach("daemon.replace.emptied");
                 self.membership.forget(from)?;
                 failpoint::reach("daemon.replace.forgotten");

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempts::Attempts;
+use super::restore_points::mass_change::excuse_losses;
 use crate::metadata::{CopyRecord, CopyState, EventKind, Namespace, VerifyMethod};
 use crate::replication::{
     BlockCheck, Checkpointer, ContentName, Events, NamedFiles, PendingRollback, Registry,
@@ -184,6 +185,9 @@ impl RecoveryWorker {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
         self.events.flush();
+        if unsent != Unsent::default() {
+            excuse_losses(&self.namespace).map_err(failed)?;
+        }
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
         Ok(true)

@@ -277,3 +277,22 @@ fn follower_without_a_voters_token_is_no_successor() {
             && follower["obstacle"].as_str().is_some_and(|text| text.contains("--backend URL"))
     });
 }
+
+#[test]
+fn backend_that_had_every_file_keeps_getting_them_in_a_cluster() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    let offsite = world.backend_url("offsite");
+    site.cairn("a", &["init", "--backend", &offsite, "--local-role", "cache"]).ok();
+    let mounts = three(&site);
+
+    for number in 0..10 {
+        write_synced(&mounts[0].path(&number.to_string()), number.to_string().repeat(1000))
+            .unwrap();
+    }
+    wait_until("every backend has every file", || {
+        let status = world.folder("a").status();
+        let backends = status["safety"]["backends"].as_array().unwrap();
+        backends.len() == 4 && backends.iter().all(|backend| backend["complete"] == true)
+    });
+}

@@ -331,7 +331,7 @@ impl<'w> Case<'w> {
         }
         // A recovery that has written the identity has left a volume. Any other is repeated.
         if !self.volume.dir.join("volume.json").exists() {
-            recover(None).ok();
+            recover(None).recovered();
         }
         self.mount_armed(None).ok();
         let at = self.at();

@@ -32,7 +32,7 @@ fn has_version(mount: &Mount<'_>, number: u64) -> bool {
 fn recover_without_c(world: &World) -> (Volume<'_>, Mount<'_>) {
     fs::rename(world.path("c"), world.path("away")).unwrap();
     let volume = world.folder("recovered");
-    let run = volume.cairn(&["--json", "recover", "--from", &world.backend_url("b")]).ok();
+    let run = volume.cairn(&["--json", "recover", "--from", &world.backend_url("b")]).recovered();
     assert_eq!(run.json()["earlier"]["files"], 0, "{run:?}");
     assert_eq!(run.json()["unreadable"]["files"], 2, "{run:?}");
     assert!(run.stderr.contains("cairn backend remove c --force"), "{run:?}");
@@ -99,7 +99,7 @@ fn gc_keeps_the_fallback_and_unsent_files_leave_no_name() {
     let mount = write_unsent(&volume);
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     mount.kill();
-    let (volume, run) = world.recover("b", "recovered");
+    let (volume, run) = world.recover_mixed("b", "recovered");
     assert!(run.stderr.contains("/fresh") && run.stderr.contains("files: 1 of 2"), "{run:?}");
     let (mount, _) = volume.mount_apart(&[]);
     assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
@@ -312,6 +312,6 @@ fn unsent_version_in_a_restore_point_is_no_lost_file() {
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.kill();
 
-    let (recovered, _) = world.recover("b", "recovered");
+    let (recovered, _) = world.recover_mixed("b", "recovered");
     recovered.cairn(&["fsck", "--deep"]).ok();
 }

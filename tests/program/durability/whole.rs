@@ -1,20 +1,295 @@
 //! Tests of recoveries from one backend that is new or behind.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::{Volume, World, wait_until};
-
-fn random_bytes(length: usize) -> Vec<u8> {
-    std::iter::repeat_with(|| fastrand::u8(..)).take(length).collect()
-}
+use crate::support::{Mount, Random, Run, Volume, World, snapshot, wait_until};
 
 fn coverage(volume: &Volume<'_>, id: &str) -> Value {
     let status = volume.status();
     let mut backends = status["safety"]["backends"].as_array().unwrap().iter();
     backends.find(|backend| backend["id"] == id).unwrap().clone()
+}
+
+/// Returns a version of a file that is too large for the journal.
+fn version(number: u64) -> Vec<u8> {
+    Random::new(number).bytes(1_500_000)
+}
+
+/// Returns the version of each name in a directory, or `None` for a file with other bytes.
+fn versions(mount: &Mount<'_>, directory: &str) -> Vec<(String, Option<u64>)> {
+    let version_of = |entry: fs::DirEntry| {
+        let data = fs::read(entry.path()).unwrap_or_default();
+        (entry.file_name().into_string().unwrap(), (0..8).find(|number| data == version(*number)))
+    };
+    let mut found: Vec<_> =
+        fs::read_dir(mount.path(directory)).unwrap().flatten().map(version_of).collect();
+    found.sort();
+    found
+}
+
+#[track_caller]
+fn assert_versions(mount: &Mount<'_>, directory: &str, expected: &[(&str, u64)]) {
+    let expected: Vec<_> =
+        expected.iter().map(|(name, number)| ((*name).to_owned(), Some(*number))).collect();
+    assert_eq!(versions(mount, directory), expected);
+}
+
+/// Makes `usb` whole with two files, and then stops its uploads of data.
+fn whole_then_lagging<'w>(volume: &Volume<'w>) -> Mount<'w> {
+    let mount = volume.mount();
+    fs::create_dir(mount.path("repository")).unwrap();
+    fs::write(mount.path("repository/index"), version(0)).unwrap();
+    fs::write(mount.path("repository/loose"), version(1)).unwrap();
+    volume.cairn(&["sync"]).ok();
+    wait_until("the backend is complete", || coverage(volume, "usb")["complete"] == true);
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["queue", "pause", "--backend", "usb"]).ok();
+    mount
+}
+
+/// Replaces a file by one with another name, as `git gc` does.
+fn repack(volume: &Volume<'_>, mount: &Mount<'_>) {
+    fs::write(mount.path("repository/pack"), version(2)).unwrap();
+    fs::remove_file(mount.path("repository/loose")).unwrap();
+    fs::create_dir(mount.path("later")).unwrap();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+}
+
+fn recover<'w>(world: &'w World, folder: &str, words: &[&str]) -> (Volume<'w>, Run) {
+    let volume = world.folder(folder);
+    let run = volume
+        .cairn(&[&["--json", "recover", "--from", &world.backend_url("usb")], words].concat());
+    (volume, run)
+}
+
+#[test]
+fn recovery_that_mixes_moments_says_so_and_offers_the_whole_state() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    let mount = whole_then_lagging(&volume);
+    repack(&volume, &mount);
+    assert_eq!(coverage(&volume, "usb")["whole"]["waiting_files"], 1);
+    let status = volume.cairn(&["status"]).ok().stdout;
+    assert!(status.contains("usb restores everything as of"), "{status}");
+    volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    mount.kill();
+    world.copy("usb", "usb.saved");
+
+    let (newest, run) = recover(&world, "newest", &[]);
+    let point = run.fails(6, &["mixes moments", "--whole"]).json()["whole"]["name"].clone();
+    assert_eq!(newest.status()["safety"]["holds"][0]["name"], point);
+    newest.cairn(&["restore", "/repository", "--at", point.as_str().unwrap(), "--delete"]).ok();
+    let (mount, _) = newest.mount_apart(&["--read-only"]);
+    assert_versions(&mount, "repository", &[("index", 0), ("loose", 1)]);
+    assert!(mount.path("later").exists());
+    mount.umount().ok();
+    world.restore("usb", "usb.saved");
+
+    let (whole, run) = recover(&world, "whole", &["--whole"]);
+    let undo = run.ok().json()["restored"]["undo"].as_str().unwrap().to_owned();
+    assert_eq!(whole.status()["safety"]["holds"][0]["name"], undo);
+    let (mount, _) = whole.mount_apart(&["--take-over"]);
+    assert_versions(&mount, "repository", &[("index", 0), ("loose", 1)]);
+    assert!(!mount.path("later").exists());
+    assert!(mount.path(&format!(".restore-points/{undo}/later")).exists());
+    whole.cairn(&["sync"]).ok();
+    whole.cairn(&["fsck", "--deep"]).ok();
+}
+
+#[test]
+fn whole_recovery_of_a_current_backend_is_the_newest_state() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    volume.disable_burst_points();
+    let mount = whole_then_lagging(&volume);
+    volume.cairn(&["queue", "resume", "--backend", "usb"]).ok();
+    repack(&volume, &mount);
+    mount.kill();
+
+    let (whole, run) = recover(&world, "whole", &["--whole"]);
+    assert_eq!(run.ok().json()["mixed"], false);
+    assert_versions(
+        &whole.mount_apart(&["--read-only"]).0,
+        "repository",
+        &[("index", 0), ("pack", 2)],
+    );
+}
+
+#[test]
+fn gc_leaves_a_lagging_backend_its_last_version_of_each_file() {
+    for interval in ["restore_points.interval_s=300", "restore_points.interval_s=0"] {
+        let world = World::mountable();
+        let volume = world.volume(&["nas", "usb"], "min=2,target=3");
+        volume.set(&[interval]);
+        let mount = whole_then_lagging(&volume);
+        for number in 2..5 {
+            fs::write(mount.path("repository/index"), version(number)).unwrap();
+        }
+        volume.cairn(&["checkpoint", "--now"]).ok();
+        volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+        mount.kill();
+        fs::remove_dir_all(world.path("nas")).unwrap();
+
+        let (recovered, run) = recover(&world, "recovered", &[]);
+        assert_eq!(run.json()["unreadable"]["files"], 1, "{interval}");
+        let (mount, _) = recovered.mount_apart(&["--take-over"]);
+        recovered.cairn(&["backend", "remove", "nas", "--force"]).ok();
+        assert_versions(&mount, "repository", &[("index", 0), ("loose", 1)]);
+    }
+}
+
+#[test]
+fn whole_point_pins_data_only_on_its_backend_and_until_it_is_abandoned() {
+    let world = World::mountable();
+    let volume = world.volume(&["nas", "usb"], "min=2,target=3");
+    let mount = whole_then_lagging(&volume);
+    repack(&volume, &mount);
+    let old_leaf = version(1)[..1 << 20].to_vec();
+    let has_old_file = |backend: &str| {
+        let files = snapshot(&world.path(backend).join("blocks")).into_keys();
+        let mut files = files.map(|path| world.path(backend).join("blocks").join(path));
+        files.any(|path| fs::read(path).is_ok_and(|data| data == old_leaf))
+    };
+
+    volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    assert_eq!([has_old_file("nas"), has_old_file("usb")], [false, true]);
+
+    volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb", "--abandon-whole"]).ok();
+    assert!(!has_old_file("usb"));
+    assert_eq!(coverage(&volume, "usb")["whole"], Value::Null);
+}
+
+#[test]
+fn whole_point_advances_while_a_file_changes_faster_than_it_is_uploaded() {
+    let world = World::mountable();
+    let urls = [world.backend_url("nas"), format!("{}&bandwidth=1MiB", world.backend_url("usb"))];
+    let volume = world.volume_on(&urls, "min=2,target=3");
+    volume.set(&["restore_points.interval_s=1", "checkpoint.delta_interval_s=1"]);
+    let mount = volume.mount();
+
+    let mut times = BTreeSet::new();
+    let mut number = 0;
+    let mut saved = None::<Instant>;
+    wait_until("the whole point has advanced twice", || {
+        // The upload of one version takes 1.4 s.
+        if saved.is_none_or(|at| at.elapsed() >= Duration::from_millis(1300)) {
+            saved = Some(Instant::now());
+            number += 1;
+            fs::write(mount.path("saved"), Random::new(100 + number).bytes(1_500_000)).unwrap();
+            fs::rename(mount.path("saved"), mount.path("document")).unwrap();
+        }
+        times.extend(coverage(&volume, "usb")["whole"]["time"].as_str().map(str::to_owned));
+        times.len() >= 3
+    });
+    let metrics = volume.cairn(&["stats"]).ok().stdout;
+    assert!(
+        metrics.contains("cairn_replication_whole_timestamp_seconds{backend=\"usb\"} 1"),
+        "{metrics}"
+    );
+    mount.kill();
+    fs::remove_dir_all(world.path("nas")).unwrap();
+
+    let (whole, run) = recover(&world, "whole", &["--whole"]);
+    run.ok();
+    let document = fs::read(whole.mount_apart(&["--read-only"]).0.path("document")).unwrap();
+    assert!((1..=number).any(|number| document == Random::new(100 + number).bytes(1_500_000)));
+}
+
+/// Changes the start of a file durably, and returns it still open.
+fn patch(mount: &Mount<'_>, name: &str) -> fs::File {
+    let file = fs::File::options().write(true).open(mount.path(name)).unwrap();
+    file.write_all_at(b"synced", 0).unwrap();
+    file.sync_all().unwrap();
+    file
+}
+
+/// Loses the machine and `nas` while `name` is open with a synced change. The backend `usb` has that
+/// change in its journal, but lacks the second version of `repository/index`.
+fn lose_with_open_file(world: &World, name: &str) {
+    let volume = world.volume(&["nas", "usb"], "min=2,target=3");
+    volume.disable_burst_points();
+    let mount = volume.mount();
+    fs::create_dir(mount.path("repository")).unwrap();
+    fs::write(mount.path("repository/index"), version(0)).unwrap();
+    fs::write(mount.path("repository/loose"), version(1)).unwrap();
+    wait_until("the backend is whole", || {
+        volume.cairn(&["sync"]).ok();
+        let usb = coverage(&volume, "usb");
+        usb["complete"] == true && !usb["whole"].is_null()
+    });
+    volume.cairn(&["sync"]).ok();
+
+    // A paused backend would get no patches either.
+    volume.cairn(&["backend", "set", "usb", "bandwidth=50KiB"]).ok();
+    fs::write(mount.path("repository/index"), Random::new(2).bytes(12_000_000)).unwrap();
+    let open = patch(&mount, name);
+    assert_eq!(volume.status()["safety"]["journal_files"], 1);
+    wait_until("the backend has the change", || coverage(&volume, "usb")["checkpoint"] == true);
+    mount.kill();
+    drop(open);
+    fs::remove_dir_all(world.path("nas")).unwrap();
+}
+
+#[test]
+fn open_file_without_its_base_goes_back_too() {
+    let world = World::mountable();
+    lose_with_open_file(&world, "repository/index");
+
+    let (whole, run) = recover(&world, "whole", &["--whole"]);
+    run.ok();
+    assert_versions(
+        &whole.mount_apart(&["--read-only"]).0,
+        "repository",
+        &[("index", 0), ("loose", 1)],
+    );
+
+    let (newest, run) = recover(&world, "newest", &[]);
+    run.fails(6, &["mixes moments"]);
+    newest.cairn(&["backend", "remove", "nas", "--force"]).ok();
+    let (mount, _) = newest.mount_apart(&["--take-over"]);
+    assert_versions(&mount, "repository", &[("index", 0), ("loose", 1)]);
+    mount.umount().ok();
+}
+
+#[test]
+fn whole_recovery_keeps_the_journaled_writes_of_the_newest_state() {
+    let world = World::mountable();
+    lose_with_open_file(&world, "repository/loose");
+
+    let (whole, run) = recover(&world, "whole", &["--whole"]);
+    let undo = run.ok().json()["restored"]["undo"].as_str().unwrap().to_owned();
+    let (mount, _) = whole.mount_apart(&["--take-over"]);
+    whole.cairn(&["gc", "--run", "--backend", "local"]).ok();
+
+    whole.cairn(&["restore", "repository/loose", "--at", &undo]).ok();
+    let expected = [b"synced", &version(1)[6..]].concat();
+    assert!(fs::read(mount.path("repository/loose")).unwrap() == expected);
+}
+
+#[test]
+fn whole_backend_stays_until_its_successor_is_whole() {
+    let world = World::mountable();
+    let urls = [world.backend_url("nas"), format!("{}&complete=1", world.backend_url("usb"))];
+    let volume = world.volume_on(&urls, "min=2,target=2");
+    let mount = whole_then_lagging(&volume);
+    for name in ["index", "loose"] {
+        fs::write(mount.path(&format!("repository/{name}")), version(2)).unwrap();
+    }
+
+    let slow = format!("{}&bandwidth=20KiB", world.backend_url("new"));
+    volume.cairn(&["backend", "replace", "usb", &slow]).ok();
+    wait_until("the successor has the metadata", || coverage(&volume, "new")["checkpoint"] == true);
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    assert!(!coverage(&volume, "usb").is_null());
+
+    volume.cairn(&["backend", "set", "new", "bandwidth="]).ok();
+    wait_until("the replacement has ended", || volume.status()["moves"] == serde_json::json!([]));
+    assert_eq!(coverage(&volume, "new")["files"], 2);
 }
 
 #[test]
@@ -23,7 +298,7 @@ fn new_backend_counts_only_with_the_journaled_writes() {
         let world = World::mountable();
         let volume = world.volume(&["b"], "min=2,target=2");
         let mount = volume.mount();
-        let mut expected = random_bytes(8_000_000);
+        let mut expected = Random::new(1).bytes(8_000_000);
         fs::write(mount.path("image"), &expected).unwrap();
         let image = fs::File::options().write(true).open(mount.path("image")).unwrap();
         for offset in (0..expected.len()).step_by(200_000) {

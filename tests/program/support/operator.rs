@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{Mount, Run, Volume, World, content, run};
@@ -18,6 +18,13 @@ impl World {
         let volume = self.folder(folder);
         let run = volume.cairn(&["recover", "--from", &self.backend_url(backend)]).ok();
         (volume, run)
+    }
+
+    /// Like [`Self::recover`], from a backend that lacks an acknowledged write.
+    pub fn recover_mixed(&self, backend: &str, folder: &str) -> (Volume<'_>, Run) {
+        let volume = self.folder(folder);
+        let run = volume.cairn(&["recover", "--from", &self.backend_url(backend)]);
+        (volume, run.fails(6, &["mixes moments"]))
     }
 
     /// Like [`Self::recover`], after it has moved the backends `lost` out of reach. A recovered
@@ -76,7 +83,12 @@ impl<'w> Volume<'w> {
     }
 }
 
-impl Mount<'_> {
+impl<'w> Mount<'w> {
+    /// Takes ownership of the mount that `cairn adopt` has made.
+    pub fn adopted(volume: &Volume<'w>, at: PathBuf) -> Self {
+        Self { world: volume.world, volume: volume.dir.clone(), at, mounted: true }
+    }
+
     /// Writes numbered file `n` and calls `fsync`.
     pub fn try_write(&self, n: usize) -> std::io::Result<()> {
         let mut file = fs::File::create(self.path(&format!("f{n}")))?;

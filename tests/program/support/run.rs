@@ -21,6 +21,13 @@ impl Run {
         self
     }
 
+    /// Like [`Self::ok`], for a recovery that may lack writes which were acknowledged without their
+    /// replicas.
+    #[track_caller]
+    pub fn recovered(self) -> Self {
+        if self.code == 0 { self } else { self.fails(6, &["mixes moments"]) }
+    }
+
     /// Asserts that the process exited with `code` and that standard error contains each of
     /// `words`.
     #[track_caller]

@@ -57,6 +57,8 @@ pub(crate) async fn overview(view: View) -> Page {
             @if let Some(recovery) = recovery {
                 @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
                 @for warning in &recovery.warnings { p.notice.warn { (sentence(warning)) } }
+                @for note in &recovery.notes { p.notice { (sentence(note)) } }
+                @for hold in &recovery.holds { p { "Held restore point: " (hold) "." } }
             }
             @if is_empty {
                 p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
@@ -224,6 +226,7 @@ fn backends(all: &[Location], recovery: Option<&Safety>) -> Markup {
                         (cell("Can restore alone", html! {
                             @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) {
                                 (coverage)
+                                @if let Some(whole) = &coverage.whole { div.help { "It " (whole) "." } }
                                 @if let Some(at) = &coverage.recovery_checked { div.help { "Recovery check passed " (ago(at)) } }
                             }
                         }))

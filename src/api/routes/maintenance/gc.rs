@@ -79,5 +79,6 @@ pub(crate) async fn collect(
     }
     let (role, what) =
         if run { (Role::Admin, "collect garbage") } else { (Role::Operator, "find garbage") };
-    change.submit(&provider, role, (what, CollectGarbage { id: backend, run, no_grace })).await
+    let request = CollectGarbage { id: backend, run, no_grace, abandon_whole: false };
+    change.submit(&provider, role, (what, request)).await
 }

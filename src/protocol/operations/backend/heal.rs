@@ -118,6 +118,12 @@ pub(crate) struct LossReport {
     pub below_min: LossTally,
     /// Pins that fall below their policy's target.
     pub below_target: LossTally,
+    /// Earlier versions in restore points with no replica left.
+    #[serde(default)]
+    pub lost_versions: u64,
+    /// Their size in bytes.
+    #[serde(default)]
+    pub lost_version_bytes: u64,
     /// The replication needed to recover.
     pub heal: HealEstimate,
     /// The price of that replication.

@@ -174,6 +174,9 @@ pub(crate) struct ChangedBackend {
     /// Number of pins whose placement was planned again. Absent if the URL did not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents_considered: Option<u64>,
+    /// Present if a backend has stopped getting every file: which one, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The result of a backend test that passed.
@@ -213,6 +216,9 @@ pub(crate) struct RemovedBackend {
     /// CIDs of the affected pins. A long list is truncated.
     #[serde(default)]
     pub given_up_cids: Vec<String>,
+    /// Number of earlier versions in restore points that lost their last replica.
+    #[serde(default)]
+    pub given_up_versions: u64,
 }
 
 /// A backend after it was made read-only or writable.

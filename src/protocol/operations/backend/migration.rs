@@ -155,11 +155,14 @@ pub(crate) struct MigrationReport {
     /// Present if the job finished while the request waited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub done: bool,
+    /// Earlier versions in restore points that only the replaced backend has, which is unreachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable_versions: Option<u64>,
 }
 
 impl From<Move> for MigrationReport {
     fn from(job: Move) -> Self {
-        Self { job, dry_run: false, stopped: false, done: false }
+        Self { job, dry_run: false, stopped: false, done: false, unreachable_versions: None }
     }
 }
 

@@ -7,7 +7,9 @@ use utoipa::ToSchema;
 
 use super::report::{Health, Status, VolumeState};
 use crate::protocol::operations::backup::BackupRecord;
+use crate::types::counted;
 use crate::types::input::duration::format_duration;
+use crate::types::input::time::local_time;
 use crate::types::macros::named_enum;
 
 /// The full response of `cairn status`.
@@ -53,6 +55,12 @@ pub struct Safety {
     pub conflicts: Vec<ConflictSummary>,
     /// Warnings about the configuration.
     pub warnings: Vec<String>,
+    /// Facts about the configuration that do not affect the state, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+    /// The restore points that are kept from expiring, the newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holds: Vec<Hold>,
     /// Ids of the backends that may serve their blocks to anyone and lack `public=1`.
     #[serde(default)]
     pub public_backends: Vec<String>,
@@ -75,6 +83,39 @@ pub struct Safety {
     /// Present if this mount follows another machine's writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<Following>,
+}
+
+/// A restore point that is kept from expiring.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Hold {
+    /// The point's name, for `cairn restore --at`.
+    pub name: String,
+    /// The point's time (RFC 3339).
+    pub time: String,
+    /// Number of its files that a mass change overwrote or deleted. Null for other holds.
+    pub lost_files: Option<u64>,
+    /// Seconds of mounted time until it may expire. Null if it is held until it is released.
+    pub remaining_s: Option<u64>,
+}
+
+impl std::fmt::Display for Hold {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {}", self.name, local_time(&self.time))?;
+        if let Some(lost) = self.lost_files {
+            write!(
+                f,
+                ", from before {} overwritten or deleted",
+                counted(lost, "file was", "files were")
+            )?;
+        }
+        match self.remaining_s {
+            Some(seconds) => {
+                write!(f, "; it stays for {}", format_duration(Duration::from_secs(seconds)))
+            }
+            None => write!(f, "; it stays until it is released"),
+        }
+    }
 }
 
 /// A removable disk that is unplugged or ejected.
@@ -179,7 +220,7 @@ pub struct UnreplicatedChanges {
 
 impl std::fmt::Display for UnreplicatedChanges {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let files = crate::types::counted(self.files, "file", "files");
+        let files = counted(self.files, "file", "files");
         let age = format_duration(Duration::from_secs(self.oldest_s));
         let bytes = crate::types::ByteSize(self.bytes);
         write!(f, "{bytes} in {files} not replicated yet; the oldest change is {age} old")
@@ -264,6 +305,29 @@ pub struct BackendCoverage {
     /// When a check last found that a recovery could start from the backend (RFC 3339).
     #[serde(default)]
     pub recovery_checked: Option<String>,
+    /// The last state of which the backend has every file. Null if none is known.
+    #[serde(default)]
+    pub whole: Option<WholeCoverage>,
+}
+
+/// The last whole state of a backend, which `cairn recover --whole` reaches from it alone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct WholeCoverage {
+    /// The moment of that state (RFC 3339).
+    pub time: String,
+    /// Number of present files that the backend lacks.
+    pub waiting_files: u64,
+}
+
+impl std::fmt::Display for WholeCoverage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "restores everything as of {}", local_time(&self.time))?;
+        match self.waiting_files {
+            0 => Ok(()),
+            count => write!(f, "; {} waiting", counted(count, "newer file is", "newer files are")),
+        }
+    }
 }
 
 impl std::fmt::Display for BackendCoverage {
@@ -271,7 +335,7 @@ impl std::fmt::Display for BackendCoverage {
         if self.complete {
             return f.write_str("complete");
         }
-        let total = crate::types::counted(self.total_files, "file", "files");
+        let total = counted(self.total_files, "file", "files");
         let names = if self.checkpoint { "" } else { ", old checkpoint" };
         write!(f, "{} of {total}{names}", crate::types::grouped(self.files))
     }

@@ -305,6 +305,13 @@ impl Checkpointer {
         Ok(self.history().last_change.is_none_or(|last| self.peer(id).note.covers >= last.sequence))
     }
 
+    /// Returns the newest checkpoint of this history that a backend had when it was last read or
+    /// written, also in an earlier session. Journal records do not count.
+    pub(crate) fn recorded_by(&self, id: &BackendId) -> u64 {
+        let note = self.peer(id).note;
+        note.head.map_or(0, |head| head.sequence.min(note.covers))
+    }
+
     /// Returns whether a backend had one of the volume's checkpoints when it was last read.
     pub(crate) fn has_checkpoint_at(&self, id: &BackendId) -> bool {
         self.peer(id).note.head.is_some()

@@ -2,6 +2,7 @@
 //! Performs no I/O.
 
 pub(super) mod acknowledgement;
+mod completeness;
 pub(crate) mod forecast;
 pub(super) mod job;
 pub(super) mod level;

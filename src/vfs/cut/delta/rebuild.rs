@@ -8,7 +8,9 @@ use rustix::io::Errno;
 use super::format::{Index, LeafEdit, TRAILER_LEN, damaged};
 use super::{Deltas, base_leaf};
 use crate::content::{Changed, Link};
-use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, TreeView, VersionDelta};
+use crate::metadata::{
+    Availability, ContentCommit, ContentRecord, InodeRecord, Sources, TreeView, VersionDelta,
+};
 use crate::store::{BaseReader, RetainedBlocks};
 use crate::types::{Cid, Ino};
 use crate::vfs::cut::record_below;
@@ -153,12 +155,24 @@ impl Deltas {
         top: Ino,
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Vec<ContentCommit>> {
+        let chain_of = |root: &Cid| Ok(self.delta_rows.deltas_to_rebuild(root)?);
+        self.rebuild_chosen(view, top, &chain_of, is_cancelled)
+    }
+
+    /// Rebuilds the files at or below `top` for whose content `chain_of` returns deltas.
+    fn rebuild_chosen(
+        &self,
+        view: &TreeView<'_>,
+        top: Ino,
+        chain_of: &dyn Fn(&Cid) -> Result<Option<Vec<VersionDelta>>>,
+        is_cancelled: IsCancelled<'_>,
+    ) -> Result<Vec<ContentCommit>> {
         let mut commits = Vec::new();
         for (root, delta) in self.delta_rows.version_deltas()? {
             let ino = top.point_slot().map_or(delta.ino, |slot| delta.ino.in_point(slot));
             if view.find_inode(ino)?.is_some_and(|record| record.content == Some(root))
                 && let Some(record) = record_below(view, ino, top)?
-                && let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)?
+                && let Some(deltas) = chain_of(&root)?
             {
                 let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
                 commits.push(chain.rebuild(ino, &record)?.0);
@@ -167,14 +181,26 @@ impl Deltas {
         Ok(commits)
     }
 
-    /// Like [`Self::rebuild_below`], and records the contents, so that files can refer to them.
+    /// Like [`Self::rebuild_below`], for the versions that `sources` can supply as deltas. It records
+    /// the contents, so that files can refer to them.
     pub fn rebuild_for_restore(
         &self,
         view: &TreeView<'_>,
         top: Ino,
+        sources: &dyn Sources,
         is_cancelled: IsCancelled<'_>,
     ) -> Result<()> {
-        for mut commit in self.rebuild_below(view, top, is_cancelled)? {
+        let rows = &self.delta_rows;
+        let chain_of = |root: &Cid| {
+            let has_blocks = self.catalog.is_stored_in_blocks(root)?
+                && rows.block_availability(root, sources)? == Availability::Readable;
+            if has_blocks || rows.availability(root, sources)? != Availability::Readable {
+                return Ok(None);
+            }
+            Ok(rows.chain(root)?)
+        };
+
+        for mut commit in self.rebuild_chosen(view, top, &chain_of, is_cancelled)? {
             let Some(cid) = commit.root else { continue };
             if self.store.budget().is_none() && !commit.record.is_here() {
                 // Otherwise the restored file would have no replica until its upload.

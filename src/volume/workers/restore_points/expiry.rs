@@ -21,7 +21,7 @@ const LONG_S: u64 = HOUR_S / KEPT_PER_HOUR as u64;
 /// one of a quiet volume therefore stays, unless no more points are created.
 pub(super) fn expired(points: &[RestorePoint], now_s: u64, keep_s: u64, is_on: bool) -> Vec<u64> {
     let (mut numbers, mut hours) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-    for point in points.iter().filter(|point| !point.is_pinned() && point.kept_until_s <= now_s) {
+    for point in points.iter().filter(|point| !point.is_pinned() && !point.is_kept(now_s)) {
         let until_s =
             point.end.map_or(if is_on { now_s } else { point.mounted_s }, |end| end.mounted_s);
         let age_s = now_s.saturating_sub(until_s);

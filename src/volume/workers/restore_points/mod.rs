@@ -2,6 +2,7 @@
 //! them as they age.
 
 mod expiry;
+pub(crate) mod mass_change;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -9,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use self::mass_change::{LossWatch, Suspect};
 use crate::config::{RestorePointsConfig, Upkeep};
-use crate::metadata::{MetadataError, Namespace, PointKind};
-use crate::replication::{Events, Registry};
+use crate::metadata::{MetadataError, Namespace, PointKind, RestorePoint};
+use crate::replication::{Events, Registry, WholePoints};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::types::error::{Result, failed};
 use crate::types::{Cid, Timestamp, grouped, shell_word};
-use crate::vfs::{BurstSign, MassChange, Vfs};
+use crate::vfs::{BurstSign, Vfs};
 use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,8 +30,6 @@ const SWEEP_ATTEMPTS: u32 = 8;
 /// An overdue periodic point waits this long after the first change, which may be part of a short
 /// burst.
 const BURST_GRACE: Duration = Duration::from_mins(1);
-/// Mounted time for which the point before a mass change stays.
-const MASS_CHANGE_KEPT_S: u64 = 7 * 24 * 3600;
 
 /// The changes since the newest point, as far as polling shows them.
 #[derive(Default)]
@@ -63,6 +63,7 @@ pub(crate) struct RestorePointKeeper {
     store: Arc<LocalStore>,
     vfs: Weak<Vfs>,
     registry: Arc<Registry>,
+    whole_points: Arc<WholePoints>,
     events: Events,
     clock: Arc<dyn Clock>,
     upkeep: Arc<RwLock<Upkeep>>,
@@ -80,6 +81,7 @@ impl RestorePointKeeper {
             store: Arc::clone(&volume.store),
             vfs: Arc::downgrade(&volume.vfs),
             registry: Arc::clone(&volume.registry),
+            whole_points: Arc::clone(&volume.whole_points),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
             upkeep: Arc::clone(&volume.upkeep),
@@ -103,19 +105,18 @@ impl RestorePointKeeper {
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
         let mut swept = None::<Instant>;
         let mut unsaved = Unsaved::default();
+        let mut watch = LossWatch::default();
         let mut listed = self.namespace.points.list();
         Worker::new("cairn-points").every(schedule, move || {
             let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
             };
-            let created = vfs.restore_points.finish().map_err(failed).and_then(|()| {
-                for change in vfs.bursts().take_mass_changes() {
-                    self.report_mass_change(&vfs, change, mountpoint.as_deref())?;
-                }
-                self.create_if_due(&vfs, &mut unsaved)
-            });
+            let finished = vfs.restore_points.finish().map_err(failed);
+            let created = finished.and_then(|()| self.create_if_due(&vfs, &mut unsaved));
             // Removal frees space, so it runs even if the creation has failed.
-            let mut done = self.remove_expired().and(created);
+            let advanced = self.advance_whole_points();
+            let removed = self.judge_and_expire(&vfs, &mut watch, mountpoint.as_deref());
+            let mut done = removed.and(created).and(advanced);
             let points = self.namespace.points.list();
             if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
                 vfs.restore_points.invalidate_listings();
@@ -130,6 +131,13 @@ impl RestorePointKeeper {
             tracing::warn!(%error, "cannot maintain the restore points; retrying");
             Next::Backoff(RETRY_DELAY)
         })
+    }
+
+    fn advance_whole_points(&self) -> Result<()> {
+        match self.config.interval() {
+            Some(interval) => self.whole_points.step(interval).map_err(failed),
+            None => self.end_whole_points_if_off(),
+        }
     }
 
     /// Returns whether the interval has passed since the newest point.
@@ -182,27 +190,27 @@ impl RestorePointKeeper {
         Ok(())
     }
 
-    /// Keeps the point before a mass change, and sends a warning with the command that undoes it.
+    /// Holds the point before a mass change, and sends a warning with the command that undoes it.
     fn report_mass_change(
         &self,
-        vfs: &Vfs,
-        MassChange { point, lost_files }: MassChange,
+        watch: &LossWatch,
+        change: Suspect,
         mountpoint: Option<&Path>,
     ) -> Result<()> {
-        // It may have been begun since this round finished one, or been removed.
-        vfs.restore_points.finish().map_err(failed)?;
-        if self.namespace.points.list().get(point).is_none() {
-            return Ok(());
-        }
-        let point = self.namespace.points.keep(point, MASS_CHANGE_KEPT_S).map_err(failed)?;
+        let point = match watch.hold(&self.namespace, change) {
+            // The user has just removed it.
+            Err(MetadataError::NotFound) => return Ok(()),
+            point => point.map_err(failed)?,
+        };
+
         let word = |path: &Path| shell_word(&path.to_string_lossy());
         let place = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
         let name = point.name();
-        let lost = grouped(lost_files);
+        let lost = grouped(change.lost_files);
         let all = grouped(point.files);
         let detail = format!(
-            "at least {lost} of {all} files were overwritten or deleted within minutes. The restore \
-             point before that stays for a week; to go back, run: cairn restore {place} --at {name}"
+            "at least {lost} of {all} files were overwritten or deleted. The restore point before \
+             that stays for a week; to go back, run: cairn restore {place} --at {name}"
         );
         tracing::warn!("{detail}");
         self.events.warn_of_mass_change(&name, &detail);
@@ -210,11 +218,56 @@ impl RestorePointKeeper {
     }
 
     pub fn remove_expired(&self) -> Result<()> {
+        let Some(vfs) = self.vfs.upgrade() else { return Ok(()) };
+        self.judge_and_expire(&vfs, &mut LossWatch::default(), None)
+    }
+
+    /// Looks for a mass change, and then removes the points that have expired and do not precede one.
+    fn judge_and_expire(
+        &self,
+        vfs: &Vfs,
+        watch: &mut LossWatch,
+        mountpoint: Option<&Path>,
+    ) -> Result<()> {
         let keep_s = self.upkeep.read().replication.collect_grace_s;
         let points = self.namespace.points.list();
         let is_on = self.config.interval().is_some();
-        let expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
+        let mut expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
+
+        if is_on {
+            let spared = watch.suspect(&self.namespace).map(|suspect| suspect.point);
+            let is_expiring = expired.iter().any(|number| Some(*number) != spared);
+            if !watch.update(vfs, is_expiring).map_err(failed)? {
+                // An idle volume is not polled.
+                if watch.is_owed(vfs) {
+                    self.registry.activity().note();
+                }
+                return Ok(());
+            }
+
+            if let Some(suspect) = watch.suspect(&self.namespace) {
+                expired.retain(|number| *number != suspect.point);
+                if suspect.is_mass_change {
+                    self.report_mass_change(watch, suspect, mountpoint)?;
+                }
+            }
+        }
         self.namespace.points.remove(&expired).map(drop).map_err(failed)
+    }
+
+    /// Ends the whole points if restore points are off, since they could never advance. Each file's
+    /// fallbacks take over, so this waits until the backend has caught up.
+    pub fn end_whole_points_if_off(&self) -> Result<()> {
+        let has_marks = self.namespace.points.list().finished().any(RestorePoint::serves_backend);
+        if self.config.interval().is_some() || !has_marks {
+            return Ok(());
+        }
+        for (id, _) in self.registry.reachable() {
+            if self.namespace.whole.lacking_contents(&id, 0).map_err(failed)?.is_some() {
+                self.whole_points.abandon(&id).map_err(failed)?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes every automatic point that the user does not hold, and returns their number.

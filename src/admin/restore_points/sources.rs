@@ -1,0 +1,112 @@
+//! Finds out which locations can supply the data of an earlier state.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::backends::Presence;
+use crate::metadata::{Catalog, MetadataError, Sources};
+use crate::replication::{Evictor, Registry};
+use crate::runtime::Bridge;
+use crate::types::{BackendId, Cid, cid};
+use crate::volume::Volume;
+
+/// A backend that stays silent for this long counts as unreachable.
+const PROBE_DEADLINE: Duration = Duration::from_secs(15);
+const PRESENCE_BATCH: usize = 512;
+
+/// The locations of an open volume.
+pub(super) struct VolumeSources {
+    catalog: Arc<Catalog>,
+    registry: Arc<Registry>,
+    evictor: Arc<Evictor>,
+    bridge: Bridge,
+    /// The result of each backend's probe, or `None` if the known health is trusted.
+    probed: Option<Mutex<HashMap<BackendId, bool>>>,
+}
+
+impl VolumeSources {
+    /// Returns sources that trust the known health of the backends, for a listing.
+    pub fn as_known(volume: &Volume) -> Self {
+        Self {
+            catalog: Arc::clone(&volume.namespace.catalog),
+            registry: Arc::clone(&volume.registry),
+            evictor: Arc::clone(&volume.evictor),
+            bridge: volume.bridge.clone(),
+            probed: None,
+        }
+    }
+
+    /// Returns sources that probe each backend once, when it is first needed. A disk may have been
+    /// unplugged minutes before the next regular probe.
+    pub fn probing(volume: &Volume) -> Arc<Self> {
+        volume.replicator.probe_removable_disks();
+        Arc::new(Self { probed: Some(Mutex::default()), ..Self::as_known(volume) })
+    }
+
+    /// Returns whether each of these blocks is on a reachable backend.
+    fn backends_have(&self, mut blocks: Vec<Cid>) -> bool {
+        for (id, backend) in self.registry.reachable() {
+            let mut absent = Vec::new();
+            for batch in blocks.chunks(PRESENCE_BATCH) {
+                let asked = self.is_reachable(&id).then(|| {
+                    self.bridge.wait_unless_stalled(PROBE_DEADLINE, backend.presence(batch))
+                });
+                // The restore names the file if no other backend has the blocks.
+                let Some(Ok(Ok(answers))) = asked else {
+                    absent.extend_from_slice(batch);
+                    continue;
+                };
+                let answered = batch.iter().zip(answers);
+                let lacking =
+                    answered.filter(|(_, answer)| !matches!(answer, Presence::Present(_)));
+                absent.extend(lacking.map(|(block, _)| *block));
+            }
+            blocks = absent;
+        }
+        blocks.is_empty()
+    }
+
+    fn probe(&self, id: &BackendId) -> bool {
+        let Some(backend) = self.registry.get(id) else { return false };
+        match self.bridge.wait_unless_stalled(PROBE_DEADLINE, backend.names("volumes/")) {
+            Ok(Ok(_)) => true,
+            Ok(Err(error)) => {
+                self.registry.unread(id, &error);
+                false
+            }
+            Err(error) => {
+                tracing::warn!(%error, backend = %id, "the backend does not respond to a restore");
+                false
+            }
+        }
+    }
+}
+
+impl Sources for VolumeSources {
+    fn is_reachable(&self, id: &BackendId) -> bool {
+        match &self.probed {
+            Some(probed) => *probed.lock().entry(id.clone()).or_insert_with(|| self.probe(id)),
+            None => self.registry.get(id).is_some(),
+        }
+    }
+
+    fn has_unrecorded(&self, root: &Cid) -> Result<bool, MetadataError> {
+        // A full replica records each file that it has, unless that is an edit of some of its blocks.
+        if root.codec() == cid::RAW && !self.registry.is_local_cache() {
+            return Ok(false);
+        }
+
+        let missing = self.evictor.missing_blocks(root);
+        let missing = missing.map_err(|error| MetadataError::Storage(error.to_string()))?;
+        if missing.is_empty() || missing.contains(root) {
+            return Ok(missing.is_empty());
+        }
+
+        // A listing asks the backends only about a version that it would otherwise call lost.
+        let is_recorded = self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere());
+        Ok((self.probed.is_some() || !is_recorded) && self.backends_have(missing))
+    }
+}

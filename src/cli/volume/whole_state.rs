@@ -1,0 +1,100 @@
+//! What `cairn recover` says and does about the last whole state.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::cli::output::Output;
+use crate::types::error::{Result, damaged, failed};
+use crate::types::input::time::{local_time, rfc3339_rounded_up};
+use crate::types::{Suggestion, counted};
+use crate::volume::recovery::whole::{Wanted, WholeState, Wholeness};
+use crate::volume::startup::{Intent, StartOptions};
+use crate::volume::workers::restore_points::mass_change::HOLD_S;
+use crate::volume::{Volume, VolumeMode};
+
+/// The JSON form of a [`WholeState`].
+#[derive(Serialize)]
+pub(super) struct WholeReport<'r> {
+    name: &'r str,
+    time: String,
+    files: u64,
+    unreadable_files: u64,
+}
+
+impl<'r> WholeReport<'r> {
+    pub fn of(state: &'r WholeState) -> Self {
+        Self {
+            name: &state.name,
+            time: rfc3339_rounded_up(state.time),
+            files: state.files,
+            unreadable_files: state.unreadable_files,
+        }
+    }
+}
+
+pub(super) fn time_of(state: &WholeState) -> String {
+    local_time(&rfc3339_rounded_up(state.time))
+}
+
+/// Keeps the restore point `name`, which has the changes after the whole state, for a week.
+pub(super) fn keep_newest_state(dir: &Path, name: &str) -> Result<()> {
+    let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
+    let points = volume.namespace.points.list();
+    let point = points.all.iter().find(|point| point.name() == name);
+    let kept = point.map(|point| volume.namespace.points.keep(point.number, HOLD_S, None));
+
+    volume.close()?;
+    kept.transpose().map(drop).map_err(failed)
+}
+
+/// Fails if the backends have lost files of the whole state that was recovered.
+pub(super) fn outcome_of_whole(state: &WholeState) -> Result<()> {
+    if state.unreadable_files == 0 {
+        return Ok(());
+    }
+    let files = counted(state.unreadable_files, "file", "files");
+    let text =
+        format!("the volume was recovered, but the backends have lost {files} of that state");
+    Err(damaged(text).with_hint("restore what is missing from a backup"))
+}
+
+fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
+    let restore = |path| Suggestion::cairn(path).arg(&state.name).words("--delete").on(dir);
+    format!(
+        "the last whole state, as of {}, is the restore point {}; return one folder to it with {}, \
+         or everything with {} (which is what `cairn recover --whole` does)",
+        time_of(state),
+        state.name,
+        restore("restore /FOLDER --at"),
+        restore("restore / --at"),
+    )
+}
+
+/// Fails if the newest state was recovered, and is not what the user can expect.
+pub(super) fn outcome_of_newest(
+    wholeness: &Wholeness,
+    wanted: Wanted,
+    dir: &Path,
+    output: &Output,
+) -> Result<()> {
+    if wanted == Wanted::Whole && wholeness.has_gaps {
+        return Err(damaged(
+            "the reachable backends have no whole state, so the newest one was recovered, with the \
+             gaps above",
+        )
+        .with_hint("attach the other backends, or restore what is missing from a backup"));
+    }
+
+    let advice = wholeness.whole.as_ref().map(|state| how_to_go_back(state, dir));
+    if !wholeness.is_mixed {
+        advice.iter().for_each(|advice| output.note(advice));
+        return Ok(());
+    }
+    Err(damaged(
+        "the volume was recovered and can be mounted, but it mixes moments: the reachable backends \
+         lack some saved changes and have later ones, so files that belong together, such as those \
+         of a repository or a database, may not match",
+    )
+    .with_hint(advice.unwrap_or_else(|| "check those files, or restore them from a backup".into())))
+}

@@ -1,0 +1,135 @@
+//! The earlier contents of a file that some backends have as their last version of it.
+//!
+//! [`InodeRecord::former`] moves on as soon as any backend has a newer content. If another backend
+//! has only the content that it displaces, that one is listed in a row of its own. The row goes
+//! once the present content is wherever its policy puts it. Like restore points, these rows are
+//! extended attributes of inode 0, so checkpoints include them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::Result;
+use crate::metadata::keys;
+use crate::metadata::records::{ContentRecord, InodeRecord, Stored, decode};
+use crate::metadata::restore_points::records::{VERSIONS, Version};
+use crate::types::macros::component;
+use crate::types::{BackendId, Cid, Ino};
+
+/// Followed by the file's inode number.
+const FALLBACKS: &[u8] = b"X\0\0\0\0\0\0\0\0f";
+/// Rows examined per transaction.
+const PAGE: usize = 512;
+
+/// Newest first. Each is on a backend that has none of the newer ones.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct FallbackRow(Vec<Cid>);
+
+impl Stored for FallbackRow {}
+
+fn key_of(ino: Ino) -> Vec<u8> {
+    [FALLBACKS, &ino.0.to_be_bytes()].concat()
+}
+
+/// Returns a file's fallbacks from before [`InodeRecord::former`], newest first.
+pub(in crate::metadata) fn fallbacks_in(rows: &dyn Reader, ino: Ino) -> Result<Vec<Cid>> {
+    let key = key_of(ino);
+    let row = rows.get(&key)?.map(|value| decode::<FallbackRow>(&key, &value)).transpose()?;
+    Ok(row.unwrap_or_default().0)
+}
+
+fn backends_with(tx: &Tx<'_>, root: &Cid) -> Result<BTreeSet<BackendId>> {
+    let record: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
+    let copies = record.iter().flat_map(ContentRecord::good_copies);
+    Ok(copies.map(|copy| copy.backend.clone()).filter(|id| !id.is_local()).collect())
+}
+
+/// Must be called when `former` becomes the fallback of the file `ino`. `earlier` is the number and
+/// the last record of the file whose history it continues: its own, or one that it replaces.
+pub(in crate::metadata) fn keep_displaced(
+    tx: &mut Tx<'_>,
+    ino: Ino,
+    former: &Cid,
+    earlier_ino: Ino,
+    earlier: &InodeRecord,
+) -> Result<()> {
+    let Some(displaced) = earlier.former else { return Ok(()) };
+    let listed: FallbackRow = tx.get(&key_of(earlier_ino))?.unwrap_or_default();
+
+    let mut served = backends_with(tx, former)?;
+    let mut kept = FallbackRow::default();
+    for root in [displaced].iter().chain(&listed.0) {
+        let holders = backends_with(tx, root)?;
+        if !holders.is_subset(&served) {
+            kept.0.push(*root);
+            served.extend(holders);
+        }
+    }
+
+    if !listed.0.is_empty() && (ino != earlier_ino || kept.0.is_empty()) {
+        tx.remove(key_of(earlier_ino));
+    }
+    if !kept.0.is_empty() && (ino != earlier_ino || kept != listed) {
+        tx.put(key_of(ino), &kept);
+    }
+    Ok(())
+}
+
+component! {
+    /// The contents that a recovery can fall back on.
+    pub(crate) struct Fallbacks(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl Fallbacks {
+    /// Returns the contents that a file had before its [`InodeRecord::former`] one, as far as its
+    /// row and the restore points know them. Each of the two lists has the newest first.
+    pub fn earlier_contents(&self, ino: Ino) -> Result<Vec<Cid>> {
+        let rows = self.db.snapshot()?;
+        let mut roots = fallbacks_in(rows.as_ref(), ino)?;
+
+        let row = keys::inode(ino);
+        for (key, value) in rows.below(&[VERSIONS, &row, &[0]].concat())?.iter().rev() {
+            roots.extend(Version::decode(key, value)?.content(&row));
+        }
+        Ok(roots)
+    }
+
+    /// Deletes the rows of the files that are gone, or for whose content `is_waiting` is false.
+    pub fn sweep(&self, is_waiting: &dyn Fn(&Cid) -> Result<bool>) -> Result<()> {
+        let end = keys::end_of(FALLBACKS);
+        let mut start = FALLBACKS.to_vec();
+        loop {
+            let page = self.db.snapshot()?.key_page(&start, &end, PAGE)?;
+            let Some(last) = page.last() else { return Ok(()) };
+            start = [last.as_slice(), &[0]].concat();
+
+            // `is_waiting` belongs to another layer, so it does not run inside the transaction.
+            let mut obsolete = Vec::new();
+            for key in page {
+                let inode_key = [&[keys::INODE], &key[FALLBACKS.len()..]].concat();
+                let content = self.db.row::<InodeRecord>(&inode_key)?.and_then(|one| one.content);
+                if !content.as_ref().map_or(Ok(false), is_waiting)? {
+                    obsolete.push((key, inode_key, content));
+                }
+            }
+            if obsolete.is_empty() {
+                continue;
+            }
+
+            self.db.run(|tx| {
+                for (key, inode_key, content) in &obsolete {
+                    if tx.get::<InodeRecord>(inode_key)?.and_then(|one| one.content) == *content {
+                        tx.remove(key.clone());
+                    }
+                }
+                Ok(())
+            })?;
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Facts about the volume as a whole that a recovery needs.
+//!
+//! Like restore points, these rows are extended attributes of inode 0, so checkpoints and the
+//! journal include them.
+
+use std::sync::Arc;
+
+use crate::metadata::database::Database;
+use crate::metadata::error::Result;
+use crate::types::Timestamp;
+use crate::types::macros::component;
+
+/// Exists if the volume has taken over a folder.
+const ADOPTED: &[u8] = b"X\0\0\0\0\0\0\0\0a";
+/// A Unix time after which no write was acknowledged without its replicas.
+const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
+/// That time is set this far ahead, so that most such writes need not change it.
+const LEAD_S: u64 = 10;
+
+component! {
+    pub(crate) struct VolumeFacts(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl VolumeFacts {
+    pub fn is_adopted(&self) -> Result<bool> {
+        Ok(self.db.row::<u64>(ADOPTED)?.is_some())
+    }
+
+    pub fn note_adoption(&self) -> Result<()> {
+        if self.is_adopted()? {
+            return Ok(());
+        }
+        self.db.run(|tx| {
+            tx.put(ADOPTED.to_vec(), &1u64);
+            Ok(())
+        })
+    }
+
+    /// Returns whether a write at or after the Unix time `since_s` may have been acknowledged
+    /// before it had its replicas.
+    pub fn has_unreplicated_acknowledgement(&self, since_s: i64) -> Result<bool> {
+        let until_s = self.db.row::<u64>(UNREPLICATED_UNTIL)?;
+        Ok(until_s.is_some_and(|until_s| since_s <= until_s.cast_signed()))
+    }
+
+    /// Must be called before such an acknowledgement, so that every later change follows the row.
+    pub fn note_unreplicated_acknowledgement(&self, now: Timestamp) -> Result<()> {
+        if self.has_unreplicated_acknowledgement(now.seconds)? {
+            return Ok(());
+        }
+        self.db.run(|tx| {
+            tx.put(UNREPLICATED_UNTIL.to_vec(), &(now.seconds.unsigned_abs() + LEAD_S));
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! Counts, for every restore point at once, the files that have some property.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::deltas::DeltaRows;
+use super::records::{RestorePoint, VERSIONS, VersionKey, versioned_ino};
+use super::sources::{Availability, Sources};
+use super::sweep::Versions;
+use crate::metadata::database::Database;
+use crate::metadata::engine::scan::Scan;
+use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, decode};
+use crate::types::macros::component;
+use crate::types::{Cid, FileKind};
+
+/// Numbers of files, by the number of the point. A point without such files may be absent.
+pub(crate) type FileCounts = BTreeMap<u64, u64>;
+
+fn is_linked_file(inode: &InodeRecord) -> bool {
+    inode.kind == FileKind::File && inode.nlink > 0
+}
+
+fn add(counts: &mut FileCounts, point: &RestorePoint) {
+    *counts.entry(point.number).or_default() += 1;
+}
+
+component! {
+    pub(crate) struct PointCensus(
+        db: &Arc<Database>,
+        versions: &Arc<Versions>,
+        deltas: &Arc<DeltaRows>,
+    ) {
+        db: Arc<Database> = Arc::clone(db),
+        versions: Arc<Versions> = Arc::clone(versions),
+        deltas: Arc<DeltaRows> = Arc::clone(deltas),
+    }
+}
+
+impl PointCensus {
+    /// Counts the files of each point that have since been overwritten or deleted, and for which
+    /// `counts` is true. A point sees one version of a file, so none is counted twice. It reads the
+    /// versions, and not the tree.
+    pub fn lost_files(
+        &self,
+        counts: &dyn Fn(&InodeRecord, &RestorePoint) -> bool,
+    ) -> Result<FileCounts> {
+        let mut lost = FileCounts::new();
+        self.versions.each_seen_version::<MetadataError>(&mut |version| {
+            if !is_linked_file(&version.inode) {
+                return Ok(());
+            }
+            let present = self.db.row::<InodeRecord>(&keys::inode(version.ino))?;
+            if present.is_some_and(|inode| inode.nlink > 0 && inode.content == Some(version.root)) {
+                return Ok(());
+            }
+
+            let points = version.seeing.iter().filter(|point| counts(&version.inode, point));
+            points.for_each(|point| add(&mut lost, point));
+            Ok(())
+        })?;
+        Ok(lost)
+    }
+
+    /// Counts the files of each point that `sources` cannot supply, and visits those of the present
+    /// tree. It reads every inode.
+    pub fn unreadable_files(
+        &self,
+        sources: &dyn Sources,
+        visit: &mut dyn FnMut(&InodeRecord) -> Result<()>,
+    ) -> Result<FileCounts> {
+        let is_unreadable = |root: &Cid| {
+            self.deltas.availability(root, sources).map(|found| found != Availability::Readable)
+        };
+
+        let mut unreadable = FileCounts::new();
+        self.versions.each_seen_version::<MetadataError>(&mut |version| {
+            if is_linked_file(&version.inode) && is_unreadable(&version.root)? {
+                version.seeing.iter().for_each(|point| add(&mut unreadable, point));
+            }
+            Ok(())
+        })?;
+
+        let rows = self.db.snapshot()?;
+        let points = self.db.restore_points();
+        rows.try_scan::<MetadataError>(&[keys::INODE], &[keys::INODE + 1], |row, value| {
+            let inode: InodeRecord = decode(row, value)?;
+            let is_in_tree = is_linked_file(&inode) && versioned_ino(row).is_some();
+            if is_in_tree && inode.content.as_ref().map_or(Ok(false), is_unreadable)? {
+                visit(&inode)?;
+
+                // The points after the file's last version see its present row.
+                let versions = rows.below(&[VERSIONS, row, &[0]].concat())?;
+                let last = versions.last().map(|(key, _)| VersionKey::decode(key)).transpose()?;
+                let present = VersionKey { row, number: u64::MAX };
+                let seeing = points.seeing(present, last.map_or(0, |key| key.number));
+                seeing.for_each(|point| add(&mut unreadable, point));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(unreadable)
+    }
+}

@@ -1,0 +1,106 @@
+//! The one list of the contents that are still needed, although no file may refer to them.
+//!
+//! Whatever deletes or moves data reads this list: both garbage collectors, the expiry of content
+//! rows, draining, replacing and removing a backend, and the simulation of a loss.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::deltas::DeltaRows;
+use super::records::RestorePoint;
+use super::sweep::Versions;
+use crate::metadata::catalog::fallbacks::fallbacks_in;
+use crate::metadata::database::Database;
+use crate::metadata::engine::scan::Scan;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, decode};
+use crate::types::macros::component;
+use crate::types::{BackendId, Cid, Ino};
+
+/// A reason to keep a content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need<'n> {
+    /// A listed restore point has it.
+    Listed,
+    /// The whole point of this backend has it.
+    Whole(&'n BackendId),
+    /// The goal of this backend has it.
+    Goal(&'n BackendId),
+    /// A recovery falls back on it if it does not find the file's present content.
+    Fallback { successor: &'n Cid },
+    /// The journal has patches for it.
+    ChainBase,
+}
+
+/// Receives a content with its reasons. It may be called several times for one content.
+pub(crate) type VisitNeed<'v, E> = &'v mut dyn FnMut(&Cid, &[Need<'_>]) -> Result<(), E>;
+
+fn needs_of<'p>(seeing: &[&'p RestorePoint]) -> Vec<Need<'p>> {
+    let mut needs = Vec::new();
+    if seeing.iter().any(|point| !point.is_unlisted) {
+        needs.push(Need::Listed);
+    }
+    for point in seeing {
+        needs.extend(point.whole_on.iter().map(|mark| Need::Whole(&mark.backend)));
+        needs.extend(point.goal_of.iter().map(Need::Goal));
+    }
+    needs
+}
+
+component! {
+    /// Lists what must be kept beside the referenced contents.
+    pub(crate) struct NeededContents(
+        db: &Arc<Database>,
+        versions: &Arc<Versions>,
+        deltas: &Arc<DeltaRows>,
+    ) {
+        db: Arc<Database> = Arc::clone(db),
+        versions: Arc<Versions> = Arc::clone(versions),
+        deltas: Arc<DeltaRows> = Arc::clone(deltas),
+    }
+}
+
+impl NeededContents {
+    /// Visits the whole list. Call it after a scan of the referenced contents, so that a content
+    /// that loses its last reference meanwhile is in one of the two.
+    pub fn each<E: From<MetadataError>>(&self, visit: VisitNeed<'_, E>) -> Result<(), E> {
+        let chains = self.db.journal().chains().clone();
+        for base in chains.values().filter_map(|chain| chain.base) {
+            visit(&base, &[Need::ChainBase])?;
+        }
+        self.each_fallback(visit)?;
+        self.each_in_points(visit)
+    }
+
+    /// Visits only what the restore points need. It reads their versions, and not the tree.
+    pub fn each_in_points<E: From<MetadataError>>(&self, visit: VisitNeed<'_, E>) -> Result<(), E> {
+        self.versions.each_seen_version(&mut |version| {
+            let needs = needs_of(version.seeing);
+            if needs.is_empty() {
+                return Ok(());
+            }
+            visit(&version.root, &needs)?;
+
+            // The rows of the deltas hold references to their own contents.
+            match self.deltas.version_delta(&version.root)?.and_then(|delta| delta.base) {
+                Some(base) => visit(&base, &needs),
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn each_fallback<E: From<MetadataError>>(&self, visit: VisitNeed<'_, E>) -> Result<(), E> {
+        let rows = self.db.snapshot()?;
+        rows.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
+            let inode: InodeRecord = decode(key, value)?;
+            if let Some((successor, former)) = inode.content.zip(inode.former) {
+                let ino = Ino(keys::number_in(key).unwrap_or_default());
+                for root in [former].iter().chain(&fallbacks_in(rows.as_ref(), ino)?) {
+                    visit(root, &[Need::Fallback { successor: &successor }])?;
+                }
+            }
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+}

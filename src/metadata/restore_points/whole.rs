@@ -1,0 +1,168 @@
+//! The rows behind each backend's whole point: its marks, its goal, and the contents that it lacks.
+//!
+//! `replication::whole` decides when they change.
+
+use std::sync::Arc;
+
+use super::deltas::DeltaRows;
+use super::manage::{put_point, remove_unused};
+use super::records::{RestorePoint, WholeMark};
+use super::sweep::Versions;
+use crate::metadata::catalog::backends::trusted_since;
+use crate::metadata::catalog::coverage::Holders;
+use crate::metadata::database::Database;
+use crate::metadata::engine::scan::{Scan, continue_if};
+use crate::metadata::error::{MetadataError, Result};
+use crate::metadata::keys;
+use crate::metadata::records::{ContentRecord, damaged, decode};
+use crate::types::macros::component;
+use crate::types::{BackendId, Cid, Timestamp};
+
+component! {
+    /// The whole points and the goals of the backends.
+    pub(crate) struct WholeRows(
+        db: &Arc<Database>,
+        versions: &Arc<Versions>,
+        deltas: &Arc<DeltaRows>,
+    ) {
+        db: Arc<Database> = Arc::clone(db),
+        versions: Arc<Versions> = Arc::clone(versions),
+        deltas: Arc<DeltaRows> = Arc::clone(deltas),
+    }
+}
+
+impl WholeRows {
+    /// Applies `change` to every point, in one transaction. It gets the newest checkpoint that has
+    /// been started. Fails with `NotFound` if the point `required` has been removed.
+    fn edit(&self, required: Option<u64>, change: impl Fn(&mut RestorePoint, u64)) -> Result<()> {
+        self.db.edit_points(|tx, points, _| {
+            if required.is_some_and(|number| points.finished().all(|point| point.number != number))
+            {
+                return Err(MetadataError::NotFound);
+            }
+
+            let checkpoint = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
+            for point in points.unlisted.iter_mut().chain(&mut points.all) {
+                let marks = point.whole_on.clone();
+                let goals = point.goal_of.clone();
+                change(point, checkpoint);
+                if point.whole_on != marks || point.goal_of != goals {
+                    put_point(tx, point)?;
+                }
+            }
+
+            remove_unused(tx, points);
+            Ok(())
+        })?;
+        self.versions.request_sweep();
+        Ok(())
+    }
+
+    /// Records that a backend has all data of the point `number`, which ends its goal. Of its
+    /// earlier marks, only those of the points `kept` stay.
+    pub fn mark(
+        &self,
+        backend: &BackendId,
+        number: u64,
+        trusted_since: Timestamp,
+        kept: &[u64],
+    ) -> Result<()> {
+        self.edit(Some(number), |point, after_checkpoint| {
+            point.goal_of.retain(|id| id != backend);
+            if point.number == number || !kept.contains(&point.number) {
+                point.whole_on.retain(|mark| mark.backend != *backend);
+            }
+            if point.number == number {
+                let backend = backend.clone();
+                point.whole_on.push(WholeMark { backend, after_checkpoint, trusted_since });
+            }
+        })
+    }
+
+    /// Removes a backend's marks from the points before `number`.
+    pub fn unmark_before(&self, backend: &BackendId, number: u64) -> Result<()> {
+        self.edit(Some(number), |point, _| {
+            if point.number < number {
+                point.whole_on.retain(|mark| mark.backend != *backend);
+            }
+        })
+    }
+
+    /// Sets or ends a backend's goal.
+    pub fn set_goal(&self, backend: &BackendId, number: Option<u64>) -> Result<()> {
+        self.edit(number, |point, _| {
+            point.goal_of.retain(|id| id != backend);
+            if Some(point.number) == number {
+                point.goal_of.push(backend.clone());
+            }
+        })
+    }
+
+    /// Removes a backend's marks and its goal. Returns whether it had a mark.
+    pub fn forget(&self, backend: &BackendId) -> Result<bool> {
+        let points = self.db.restore_points();
+        let had_mark = !points.whole_on(backend).is_empty();
+        if had_mark || points.goal_of(backend).is_some() {
+            self.edit(None, |point, _| {
+                point.whole_on.retain(|mark| mark.backend != *backend);
+                point.goal_of.retain(|id| id != backend);
+            })?;
+        }
+        Ok(had_mark)
+    }
+
+    /// Returns every referenced content of which a backend has no trusted copy. Returns `None` if
+    /// there are more than `limit`, or if one of them is not queued. It reads only the queue.
+    pub fn lacking_contents(&self, backend: &BackendId, limit: u64) -> Result<Option<Vec<Cid>>> {
+        // The lock makes the count as old as the rows.
+        let commits = self.db.lock();
+        let count = commits.coverage().pins(|holders| !holders.has_trusted(backend));
+        let queued = commits.stats().queued;
+        let rows = self.db.snapshot()?;
+        drop(commits);
+
+        if count == 0 {
+            return Ok(Some(Vec::new()));
+        }
+        if count > limit.min(queued) {
+            return Ok(None);
+        }
+
+        let since = trusted_since(rows.as_ref())?;
+        let mut lacking = Vec::new();
+        rows.try_scan::<MetadataError>(&[keys::QUEUE], &[keys::QUEUE + 1], |key, _| {
+            let root = Cid::try_from(&key[1..]).map_err(|error| damaged(key, error.to_string()))?;
+            let key = keys::of_cid(keys::CONTENT, &root);
+            if let Some(value) = rows.get(&key)? {
+                let record: ContentRecord = decode(&key, &value)?;
+                if record.refs > 0 && !Holders::of(&record, &since).has_trusted(backend) {
+                    lacking.push(root);
+                }
+            }
+            Ok(continue_if((lacking.len() as u64) < count))
+        })?;
+        Ok((lacking.len() as u64 == count).then_some(lacking))
+    }
+
+    /// Visits the contents that a backend needs for the files that have changed since the point
+    /// `number`. For a version that is stored as deltas, those are the deltas and their base, unless
+    /// `is_there` says that the backend has the version's own blocks.
+    pub fn each_changed_content(
+        &self,
+        number: u64,
+        is_there: &dyn Fn(&Cid) -> Result<bool>,
+        visit: &mut dyn FnMut(&Cid) -> Result<()>,
+    ) -> Result<()> {
+        self.versions.each_seen_version(&mut |version| {
+            if version.inode.nlink == 0 || version.seeing.iter().all(|one| one.number != number) {
+                return Ok(());
+            }
+            match self.deltas.ingredients(&version.root)? {
+                Some(ingredients) if !is_there(&version.root)? => {
+                    ingredients.iter().try_for_each(&mut *visit)
+                }
+                _ => visit(&version.root),
+            }
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Finds the versions in restore points that depend on some locations, and copies them elsewhere.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::upload::upload;
+use crate::metadata::{ContentRecord, MetadataError, Need};
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::machine::Candidate;
+use crate::replication::machine::{DomainSet, Places, Wanted, choose};
+use crate::replication::replicator::Replicator;
+use crate::replication::shared::Shared;
+use crate::types::{BackendId, Cid};
+
+/// Contents that one round copies. Each round reads all versions.
+const ROUND: usize = 8192;
+
+/// A number of earlier versions of files, and their size.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct VersionTally {
+    pub versions: u64,
+    pub bytes: u64,
+}
+
+/// Looks after the earlier versions that the listed restore points keep.
+pub(crate) struct Evacuation<'e> {
+    replicator: &'e Replicator,
+    shared: &'e Shared,
+}
+
+impl<'e> Evacuation<'e> {
+    pub fn new(replicator: &'e Replicator) -> Self {
+        Self { replicator, shared: &replicator.shared }
+    }
+
+    /// Visits the unreferenced contents of listed points that have a replica at one of `locations`.
+    fn each_version_at(
+        &self,
+        locations: &[BackendId],
+        visit: &mut dyn FnMut(&Cid, &ContentRecord),
+    ) -> Result<(), MetadataError> {
+        let namespace = &self.shared.namespace;
+        namespace.needed.each_in_points(&mut |root, needs| {
+            if needs.contains(&Need::Listed)
+                && let Some(record) = namespace.content(root)?
+                && record.refs == 0
+                && record.good_copies().any(|copy| locations.contains(&copy.backend))
+            {
+                visit(root, &record);
+            }
+            Ok(())
+        })
+    }
+
+    /// Counts the versions that would have no replica without `locations`.
+    pub fn only_at(&self, locations: &[BackendId]) -> Result<VersionTally, MetadataError> {
+        let places = self.shared.registry.places();
+        let remains = |id: &BackendId| {
+            !locations.contains(id) && places.get(id).is_some_and(Candidate::holds_copies)
+        };
+
+        let mut tally = VersionTally::default();
+        self.each_version_at(locations, &mut |_, record| {
+            if !record.good_copies().any(|copy| remains(&copy.backend)) {
+                tally.versions += 1;
+                tally.bytes = tally.bytes.saturating_add(record.size);
+            }
+        })?;
+        Ok(tally)
+    }
+
+    /// Copies the versions that no other backend has off `from`, preferably to `successor`. Without
+    /// any backend that takes them, they go to the local store. Returns what only `from` still has.
+    pub fn run(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
+        loop {
+            let round = self.plan(from, successor)?;
+            let planned: usize = round.values().map(BTreeSet::len).sum();
+
+            let mut copied = 0;
+            for (destination, roots) in round {
+                copied += self.copy(&destination, &Vec::from_iter(roots))?;
+            }
+            if planned < ROUND || copied == 0 {
+                return Ok(self.only_at(std::slice::from_ref(from))?);
+            }
+        }
+    }
+
+    /// Returns the next contents to copy, by destination.
+    fn plan(
+        &self,
+        from: &BackendId,
+        successor: Option<&BackendId>,
+    ) -> Result<BTreeMap<BackendId, BTreeSet<Cid>>> {
+        let places = self.shared.registry.places();
+        let is_readable = places.get(from).is_some_and(|place| place.readable);
+
+        let mut round: BTreeMap<BackendId, BTreeSet<Cid>> = BTreeMap::new();
+        let mut planned = 0;
+        self.each_version_at(std::slice::from_ref(from), &mut |root, record| {
+            let is_elsewhere = places.lasting_holders(record).any(|place| place.id != *from);
+            if planned == ROUND || is_elsewhere || !(is_readable || record.is_here()) {
+                return;
+            }
+            if let Some(destination) = self.destination(&places, root, record, successor) {
+                planned += usize::from(round.entry(destination).or_default().insert(*root));
+            }
+        })?;
+        Ok(round)
+    }
+
+    fn destination(
+        &self,
+        places: &Places,
+        root: &Cid,
+        record: &ContentRecord,
+        successor: Option<&BackendId>,
+    ) -> Option<BackendId> {
+        let wanted = Wanted {
+            root,
+            bytes: record.stored_bytes(),
+            policy: &self.shared.machine.policy_of(record),
+            copies: 1,
+            tier: None,
+            successor: successor.and_then(|id| places.number(id)),
+            untimely: &[],
+        };
+        let backend = choose(&wanted, &DomainSet::default(), &[], places).selected.first().copied();
+        let local = places.local_replica().filter(|_| !record.is_here());
+        backend.or(local).map(|number| places.all[number].id.clone())
+    }
+
+    /// Returns the number of contents that were copied.
+    fn copy(&self, destination: &BackendId, roots: &[Cid]) -> Result<usize> {
+        if !destination.is_local() {
+            return upload(self.shared, destination, roots);
+        }
+        match self.replicator.fetch_all(roots) {
+            Ok(_) => Ok(roots.len()),
+            Err(error @ ReplicationError::NoGoodCopy { .. }) => {
+                tracing::warn!(%error, "cannot download an earlier version");
+                Ok(0)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Decides where a content on the list of needed ones must be kept.
+
+use std::sync::Arc;
+
+use crate::metadata::{ContentRecord, MetadataError, Namespace, Need, PinState};
+use crate::replication::machine::Places;
+use crate::types::{BackendId, Cid};
+
+/// The rules of retention, for one state of the locations.
+pub(crate) struct Retention<'r> {
+    namespace: &'r Namespace,
+    places: Arc<Places>,
+}
+
+fn has_copy_at(record: &ContentRecord, id: &BackendId) -> bool {
+    record.good_copies().any(|copy| copy.backend == *id)
+}
+
+impl<'r> Retention<'r> {
+    pub fn new(namespace: &'r Namespace, places: Arc<Places>) -> Self {
+        Self { namespace, places }
+    }
+
+    /// Returns whether a content is not yet wherever its policy puts it.
+    pub fn is_waiting(&self, root: &Cid) -> Result<bool, MetadataError> {
+        let Some(record) = self.namespace.content(root)? else { return Ok(false) };
+        // Nothing is queued for an unplugged disk.
+        let mut complete = self.places.complete.iter().map(|number| &self.places.all[*number]);
+        Ok(!record.is_elsewhere()
+            || matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
+            || complete.any(|place| !place.readable && !has_copy_at(&record, &place.id))
+            || self.namespace.queue_row(root)?.is_some())
+    }
+
+    /// Returns whether a backend must keep the blocks that it has of a content.
+    pub fn is_kept_on(
+        &self,
+        id: &BackendId,
+        root: &Cid,
+        needs: &[Need<'_>],
+    ) -> Result<bool, MetadataError> {
+        let Some(record) = self.namespace.content(root)? else {
+            return Ok(needs.contains(&Need::ChainBase));
+        };
+        let has_copy = has_copy_at(&record, id);
+
+        for need in needs {
+            let is_kept = match *need {
+                Need::ChainBase => true,
+                Need::Listed => has_copy,
+                Need::Whole(backend) => has_copy && backend == id,
+                Need::Goal(backend) => has_copy && (backend == id || self.lacks(backend, &record)),
+                Need::Fallback { successor } => has_copy && self.awaits(id, successor)?,
+            };
+            if is_kept {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the row of a content must stay, because some backend keeps its blocks.
+    pub fn is_row_kept(&self, needs: &[Need<'_>]) -> Result<bool, MetadataError> {
+        for need in needs {
+            let is_kept = match need {
+                Need::Fallback { successor } => self.is_waiting(successor)?,
+                Need::Listed | Need::Whole(_) | Need::Goal(_) | Need::ChainBase => true,
+            };
+            if is_kept {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the local store should keep a content while it has room.
+    pub fn is_kept_locally(&self, record: &ContentRecord, needs: &[Need<'_>]) -> bool {
+        let is_reachable = self.places.lasting_holders(record).any(|place| place.readable);
+        needs.iter().any(|need| match need {
+            Need::Listed => !is_reachable,
+            Need::Goal(backend) => self.lacks(backend, record),
+            Need::Whole(_) | Need::Fallback { .. } | Need::ChainBase => false,
+        })
+    }
+
+    fn lacks(&self, id: &BackendId, record: &ContentRecord) -> bool {
+        !self.places.has_trusted_copy(record, id)
+    }
+
+    /// Returns whether a backend lacks a content that is still on its way.
+    fn awaits(&self, id: &BackendId, root: &Cid) -> Result<bool, MetadataError> {
+        let has_copy = self.namespace.content(root)?.is_some_and(|one| has_copy_at(&one, id));
+        Ok(!has_copy && self.is_waiting(root)?)
+    }
+}

@@ -1,0 +1,87 @@
+//! Uploads contents that no file refers to, and that the replication queue therefore leaves alone.
+
+use crate::metadata::CopyState;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::machine::{Job, Outcome, Task};
+use crate::replication::send::executor;
+use crate::replication::shared::Shared;
+use crate::types::{BackendId, Cid};
+
+/// Contents per batch, which is recorded in one transaction.
+const BATCH: usize = 64;
+
+/// Shows the contents of a batch to garbage collection until their replicas are recorded.
+struct InFlight<'s> {
+    shared: &'s Shared,
+    roots: &'s [Cid],
+}
+
+impl<'s> InFlight<'s> {
+    fn new(shared: &'s Shared, roots: &'s [Cid]) -> Self {
+        shared.unqueued_uploads.lock().extend(roots);
+        Self { shared, roots }
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        let mut uploads = self.shared.unqueued_uploads.lock();
+        for root in self.roots {
+            // Another backend may be receiving the same content.
+            if let Some(position) = uploads.iter().position(|one| one == root) {
+                uploads.swap_remove(position);
+            }
+        }
+    }
+}
+
+/// Uploads contents to a backend, and records the replicas. Returns the number that were stored,
+/// which is lower if the backend stops taking them or if some cannot be read.
+pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<usize> {
+    let mut stored = 0;
+    for batch in roots.chunks(BATCH) {
+        if shared.is_stopped() {
+            return Err(ReplicationError::ShuttingDown);
+        }
+        let Some((_, down)) = shared.registry.get_with_cancel(id) else { break };
+        shared.registry.activity().note();
+
+        let _in_flight = InFlight::new(shared, batch);
+        let tasks = tasks_for(shared, id, batch)?;
+        if tasks.is_empty() {
+            continue;
+        }
+        let outcomes = executor::send(shared, (id, down), &tasks, false);
+        shared.record(id, &outcomes)?;
+
+        for (root, outcome) in &outcomes {
+            match outcome {
+                Outcome::Failed(reason) => {
+                    tracing::warn!(backend = %id, cid = %root, reason, "cannot upload an earlier version");
+                }
+                _ => stored += 1,
+            }
+        }
+    }
+    Ok(stored)
+}
+
+/// Returns a task for each content that the backend can take now.
+fn tasks_for(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<Vec<Task>> {
+    let places = shared.registry.places();
+    let mut tasks = Vec::new();
+    for root in roots {
+        let Some(record) = shared.namespace.content(root)? else { continue };
+        let bytes = record.stored_bytes();
+        if !places.get(id).is_some_and(|place| place.takes(bytes)) {
+            continue;
+        }
+
+        // A plain upload would trust the blocks of a damaged or suspect replica.
+        let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
+        let is_suspect = copies.any(|copy| copy.state != CopyState::Released);
+        let job = if is_suspect { Job::Repair } else { Job::Send };
+        tasks.push(Task { root: *root, bytes, job });
+    }
+    Ok(tasks)
+}

@@ -1,0 +1,488 @@
+//! Advances the *whole point* of each backend: the newest restore point of which it has all data.
+//!
+//! A backend gets metadata at once and data later, so the newest state on one that lags has gaps.
+//! Its garbage collection therefore keeps its whole point, until it has the next one:
+//!
+//! 1. The newest point becomes the backend's *goal*.
+//! 2. The replication queue uploads the contents that were referenced at that time.
+//! 3. Those that were superseded first are uploaded here, unless a newer goal makes that unnecessary.
+//! 4. The point gets the backend's mark. The next checkpoint records that on the backend, and only
+//!    then does the previous whole point end.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::upload::upload;
+use crate::content::is_self_contained;
+use crate::metadata::{
+    ContentRecord, CopyState, MetadataError, Namespace, PinOrder, Points, RestorePoint, WholeMark,
+};
+use crate::replication::alerts::alarms::AlarmKind;
+use crate::replication::backend::status::BackendState;
+use crate::replication::checkpoint::checkpointer::Checkpointer;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::machine::{Candidate, Places};
+use crate::replication::replicator::Replicator;
+use crate::replication::shared::Shared;
+use crate::runtime::Worker;
+use crate::store::LocalStore;
+use crate::types::{BackendId, ByteSize, Cid, Timestamp};
+
+/// Follows a backend's id in the subject of the alarm for a whole point that cannot advance.
+pub(crate) const WHOLE_POINT_ALARM: &str = "/whole_point";
+
+/// A backend that lacks more contents than this gets no goal until it has caught up further.
+const MAX_AWAITED: u64 = 16_384;
+/// Superseded contents per upload.
+const MAX_UPLOADED: usize = 4096;
+/// The longest time for which newer goals are tried, before superseded contents are uploaded.
+const MAX_PATIENCE: Duration = Duration::from_mins(10);
+/// The longest pause between two scans of the versions or of the queue for one backend.
+const MAX_SCAN_PAUSE: Duration = Duration::from_secs(30);
+/// Data that is kept only for a goal may take this part of the local disk, or of a cache.
+const DISK_DIVISOR: u64 = 10;
+const CACHE_DIVISOR: u64 = 4;
+
+/// Returns whether a checkpoint on the backend has this mark.
+pub(in crate::replication) fn is_recorded(checkpointer: &Checkpointer, mark: &WholeMark) -> bool {
+    checkpointer.recorded_by(&mark.backend) > mark.after_checkpoint
+}
+
+/// A backend's progress towards its next whole point. Times are those of the points' clock.
+struct Pursuit {
+    trusted_since: Timestamp,
+    behind_since_s: u64,
+    next_scan_s: u64,
+    /// A goal, and the referenced contents that the backend lacked after its moment.
+    awaited: Option<(u64, Vec<Cid>)>,
+    /// Returns whether it has stored anything.
+    upload: Option<JoinHandle<bool>>,
+    has_upload_failed: bool,
+}
+
+/// The contents of a point that have been superseded, and that a backend lacks.
+#[derive(Default)]
+struct Missing {
+    /// The first of them.
+    roots: HashSet<Cid>,
+    bytes: u64,
+    /// One of them is stored nowhere, so the point can never be whole.
+    is_lost: bool,
+}
+
+impl Missing {
+    fn is_empty(&self) -> bool {
+        self.roots.is_empty() && !self.is_lost
+    }
+}
+
+/// Maintains the whole points of a volume's backends.
+pub(crate) struct WholePoints {
+    shared: Arc<Shared>,
+    checkpointer: Arc<Checkpointer>,
+    store: Arc<LocalStore>,
+    /// Locked during each step.
+    pursuits: Mutex<HashMap<BackendId, Pursuit>>,
+}
+
+impl WholePoints {
+    pub fn new(
+        replicator: &Replicator,
+        checkpointer: Arc<Checkpointer>,
+        store: Arc<LocalStore>,
+    ) -> Self {
+        let shared = Arc::clone(&replicator.shared);
+        Self { shared, checkpointer, store, pursuits: Mutex::default() }
+    }
+
+    fn namespace(&self) -> &Namespace {
+        &self.shared.namespace
+    }
+
+    /// Returns the point that a recovery from the backend alone is known to reach.
+    pub fn restorable_from(&self, id: &BackendId) -> Result<Option<RestorePoint>, MetadataError> {
+        let places = self.shared.registry.places();
+        let Some(place) = places.get(id) else { return Ok(None) };
+
+        let points = self.namespace().points.list();
+        let mut marked = points.whole_on(id).into_iter().rev();
+        let found = marked.find(|(_, mark)| {
+            mark.trusted_since >= place.trusted_since && is_recorded(&self.checkpointer, mark)
+        });
+        let Some((point, _)) = found else { return Ok(None) };
+
+        // A damaged replica may be one of that point's.
+        for state in [CopyState::Corrupt, CopyState::Lost] {
+            let order = PinOrder::Damaged(state, Some(id.clone()));
+            if !self.namespace().pins_page(&order, None, (1, 1), &mut |_, _| true)?.pins.is_empty()
+            {
+                return Ok(None);
+            }
+        }
+        Ok(Some(point.clone()))
+    }
+
+    /// Returns whether a new point could become the whole point of some backend at once.
+    pub fn has_caught_up_backend(&self) -> Result<bool> {
+        let places = self.shared.registry.places();
+        let points = self.namespace().points.list();
+        let is_empty = self.namespace().stats().files == 0;
+
+        for place in self.ready_backends(&places) {
+            if (!is_empty || !points.whole_on(&place.id).is_empty())
+                && self.namespace().whole.lacking_contents(&place.id, 0)?.is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Makes the newest point the whole point of each backend that already has its data.
+    pub fn advance_now(&self) -> Result<()> {
+        let mut pursuits = self.pursuits.lock();
+        let places = self.shared.registry.places();
+
+        for place in self.ready_backends(&places) {
+            let points = self.namespace().points.list();
+            if let Some(newest) = next_point(&points, place)
+                && self.namespace().whole.lacking_contents(&place.id, 0)?.is_some()
+                && self.missing(&places, &place.id, newest.number)?.is_empty()
+            {
+                self.mark(place, newest.number)?;
+                pursuits.remove(&place.id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the next step for each backend. It waits for none of them. `interval` is that of the
+    /// periodic points.
+    pub fn step(&self, interval: Duration) -> Result<()> {
+        let mut pursuits = self.pursuits.lock();
+        let places = self.shared.registry.places();
+        let points = self.namespace().points.list();
+        pursuits.retain(|id, _| places.get(id).is_some());
+
+        let ready = self.ready_backends(&places);
+        for place in places.all.iter().filter(|place| !place.id.is_local()) {
+            let is_ready = ready.iter().any(|one| one.id == place.id);
+            let has_work = is_ready || points.goal_of(&place.id).is_some();
+            let Some(newest) = next_point(&points, place).filter(|_| has_work) else { continue };
+
+            let pursuit = pursuits.entry(place.id.clone()).or_insert_with(|| Pursuit {
+                trusted_since: place.trusted_since,
+                behind_since_s: points.clock.seconds(),
+                next_scan_s: 0,
+                awaited: None,
+                upload: None,
+                has_upload_failed: false,
+            });
+            let mut step =
+                Step { whole: self, places: &places, place, points: &points, interval, pursuit };
+            match step.run(newest, is_ready) {
+                Ok(true) => drop(pursuits.remove(&place.id)),
+                // The point has just been removed, and the next step takes another.
+                Ok(false) | Err(ReplicationError::Metadata(MetadataError::NotFound)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a backend's whole point and its goal. Returns whether it had a whole point.
+    pub fn abandon(&self, id: &BackendId) -> Result<bool, MetadataError> {
+        let mut pursuits = self.pursuits.lock();
+        pursuits.remove(id);
+        self.set_alarm(id, None);
+        self.namespace().whole.forget(id)
+    }
+
+    /// Returns the backends that are to hold every file, and whose replica records can be trusted.
+    fn ready_backends<'p>(&self, places: &'p Places) -> Vec<&'p Candidate> {
+        let registry = &self.shared.registry;
+        if registry.write_refusal().is_some() || registry.is_passive() {
+            return Vec::new();
+        }
+
+        let policy = self.shared.policies.base();
+        let being_checked = registry.fleet().read().returned();
+        let is_ready = |place: &&Candidate| {
+            !place.id.is_local()
+                && place.readable
+                && !place.given_up
+                && place.state != BackendState::ReadOnly
+                && places.gets_every_file(&place.id, &policy)
+                && !being_checked.contains(&place.id)
+                && self.checkpointer.is_reconciled(&place.id)
+        };
+        places.all.iter().filter(is_ready).collect()
+    }
+
+    /// Returns what a backend lacks of the files that have changed since a point.
+    fn missing(&self, places: &Places, id: &BackendId, point: u64) -> Result<Missing> {
+        let namespace = self.namespace();
+        let mut missing = Missing::default();
+        if namespace.points.is_current(point)? {
+            return Ok(missing);
+        }
+
+        let is_there = |root: &Cid| {
+            let record = namespace.content(root)?;
+            Ok(is_self_contained(root)
+                || record.is_some_and(|one| places.has_trusted_copy(&one, id)))
+        };
+        namespace.whole.each_changed_content(point, &is_there, &mut |root| {
+            if is_there(root)? || missing.roots.contains(root) {
+                return Ok(());
+            }
+            match namespace.content(root)?.filter(|record| self.is_stored(root, record)) {
+                Some(record) => missing.bytes = missing.bytes.saturating_add(record.stored_bytes()),
+                None => missing.is_lost = true,
+            }
+            if missing.roots.len() < MAX_UPLOADED {
+                missing.roots.insert(*root);
+            }
+            Ok(())
+        })?;
+        Ok(missing)
+    }
+
+    /// A cache has no replica records. If its index cannot be read, the upload reports that.
+    fn is_stored(&self, root: &Cid, record: &ContentRecord) -> bool {
+        record.good_copies().next().is_some() || self.store.contains(root).unwrap_or(true)
+    }
+
+    /// Marks a point. The backend's recorded mark stays, and so does one that may be on its way, or
+    /// on a busy volume each would be replaced before it was recorded.
+    fn mark(&self, place: &Candidate, number: u64) -> Result<()> {
+        let namespace = self.namespace();
+        let points = namespace.points.list();
+        let started = namespace.noted_checkpoint()?;
+        let marks = points.whole_on(&place.id);
+
+        let recorded = marks.iter().rposition(|(_, mark)| is_recorded(&self.checkpointer, mark));
+        let later = &marks[recorded.map_or(0, |position| position + 1)..];
+        let on_its_way = later.first().filter(|(_, mark)| started > mark.after_checkpoint);
+        let kept = recorded.map(|position| &marks[position]).into_iter().chain(on_its_way);
+        let kept: Vec<u64> = kept.map(|(point, _)| point.number).collect();
+
+        namespace.whole.mark(&place.id, number, place.trusted_since, &kept)?;
+        self.set_alarm(&place.id, None);
+        Ok(())
+    }
+
+    fn goal_budget(&self) -> Result<u64> {
+        Ok(match self.store.lasting_bytes()? {
+            Some(cache_bytes) => cache_bytes / CACHE_DIVISOR,
+            None => self.store.usage()?.capacity_bytes / DISK_DIVISOR,
+        })
+    }
+
+    fn set_alarm(&self, id: &BackendId, cause: Option<&str>) {
+        let subject = format!("{id}{WHOLE_POINT_ALARM}");
+        self.shared.options.events.observe(AlarmKind::Capacity, &subject, cause, Duration::ZERO);
+    }
+}
+
+/// Returns the newest point, if it is later than the backend's whole point and worth marking.
+fn next_point<'p>(points: &'p Points, place: &Candidate) -> Option<&'p RestorePoint> {
+    let newest = points.newest_finished()?;
+    let is_wanted = match points.whole_on(&place.id).last() {
+        Some((point, mark)) => {
+            point.number < newest.number || mark.trusted_since < place.trusted_since
+        }
+        None => newest.files > 0,
+    };
+    is_wanted.then_some(newest)
+}
+
+/// One step of one backend towards its goal.
+struct Step<'s> {
+    whole: &'s WholePoints,
+    places: &'s Places,
+    place: &'s Candidate,
+    points: &'s Points,
+    interval: Duration,
+    pursuit: &'s mut Pursuit,
+}
+
+impl Step<'_> {
+    /// Returns whether the goal has been reached.
+    fn run(&mut self, newest: &RestorePoint, is_ready: bool) -> Result<bool> {
+        if self.is_uploading() {
+            return Ok(false);
+        }
+        if self.pursuit.trusted_since != self.place.trusted_since {
+            self.pursuit.trusted_since = self.place.trusted_since;
+            self.pursuit.awaited = None;
+        }
+
+        let goal = self.points.goal_of(&self.place.id).unwrap_or(newest);
+        if !is_ready || !self.has_queued_contents(goal.number)? {
+            return self.wait(goal, is_ready).map(|()| false);
+        }
+
+        let is_current = self.whole.namespace().points.is_current(goal.number)?;
+        if !is_current && !self.may_scan() {
+            self.whole.shared.registry.activity().note();
+            return self.set_goal(goal.number).map(|()| false);
+        }
+        let missing = self.whole.missing(self.places, &self.place.id, goal.number)?;
+        if missing.is_empty() {
+            return self.whole.mark(self.place, goal.number).map(|()| true);
+        }
+
+        // A newer point may need no upload at all, so those are tried for some time.
+        let patience = MAX_PATIENCE.min(self.interval * 2);
+        let behind_s = self.points.clock.seconds().saturating_sub(self.pursuit.behind_since_s);
+        let is_possible = !missing.is_lost
+            && !std::mem::take(&mut self.pursuit.has_upload_failed)
+            && self.place.takes(missing.bytes);
+        if behind_s >= patience.as_secs() && is_possible {
+            self.set_goal(goal.number)?;
+            self.start_upload(missing.roots.into_iter().collect())?;
+        } else {
+            self.set_goal(newest.number)?;
+        }
+        Ok(false)
+    }
+
+    fn is_uploading(&mut self) -> bool {
+        if let Some(upload) = self.pursuit.upload.take_if(|upload| upload.is_finished()) {
+            let has_stored = upload.join().unwrap_or(false);
+            self.pursuit.has_upload_failed = !has_stored;
+            if has_stored {
+                self.pursuit.next_scan_s = 0;
+            }
+        }
+        self.pursuit.upload.is_some()
+    }
+
+    fn start_upload(&mut self, roots: Vec<Cid>) -> Result<()> {
+        let shared = Arc::clone(&self.whole.shared);
+        let id = self.place.id.clone();
+        let work = move || match upload(&shared, &id, &roots) {
+            Ok(stored) => stored > 0,
+            Err(ReplicationError::ShuttingDown) => false,
+            Err(error) => {
+                tracing::warn!(%error, backend = %id, "cannot upload the data of a restore point");
+                false
+            }
+        };
+        self.pursuit.upload = Some(Worker::new("cairn-goal").spawn(work)?);
+        Ok(())
+    }
+
+    /// Returns whether the pause since the last scan has passed, and begins the next one if so.
+    fn may_scan(&mut self) -> bool {
+        let now_s = self.points.clock.seconds();
+        if now_s < self.pursuit.next_scan_s {
+            return false;
+        }
+        self.pursuit.next_scan_s = now_s + MAX_SCAN_PAUSE.min(self.interval).as_secs();
+        true
+    }
+
+    fn set_goal(&self, number: u64) -> Result<()> {
+        let id = &self.place.id;
+        if self.points.goal_of(id).is_none_or(|goal| goal.number != number) {
+            self.whole.namespace().whole.set_goal(id, Some(number))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the backend has every content that has been referenced ever since the goal.
+    fn has_queued_contents(&mut self, goal: u64) -> Result<bool> {
+        let namespace = self.whole.namespace();
+        let id = &self.place.id;
+
+        if namespace.whole.lacking_contents(id, 0)?.is_some() {
+            self.pursuit.awaited = Some((goal, Vec::new()));
+        } else if self.pursuit.awaited.as_ref().is_none_or(|(number, _)| *number != goal) {
+            self.pursuit.awaited = None;
+            if self.points.clock.seconds() >= self.pursuit.next_scan_s {
+                let lacking = namespace.whole.lacking_contents(id, MAX_AWAITED)?;
+                self.pursuit.awaited = lacking.map(|roots| (goal, roots));
+            }
+        }
+        let Some((_, awaited)) = &mut self.pursuit.awaited else { return Ok(false) };
+
+        // A content that has lost its references is among the goal's versions, if the goal has it.
+        while let Some(root) = awaited.last() {
+            let record = namespace.content(root)?;
+            if record.is_some_and(|one| one.refs > 0 && !self.places.has_trusted_copy(&one, id)) {
+                return Ok(false);
+            }
+            awaited.pop();
+        }
+        Ok(true)
+    }
+
+    /// Keeps the goal within its budget while the backend receives the queued contents or is away,
+    /// and reports a backend that has no room for them.
+    fn wait(&mut self, goal: &RestorePoint, is_ready: bool) -> Result<()> {
+        let id = &self.place.id;
+        if is_ready && self.pursuit.awaited.is_some() {
+            self.set_goal(goal.number)?;
+        }
+        let has_no_room = is_ready && self.has_no_room()?;
+        let is_scan_needed = goal.is_unlisted || has_no_room || self.pursuit.awaited.is_none();
+        if !is_scan_needed || !self.may_scan() {
+            return Ok(());
+        }
+
+        if goal.is_unlisted && goal.goal_of.contains(id) {
+            let missing = self.whole.missing(self.places, id, goal.number)?;
+            if missing.is_lost || missing.bytes > self.whole.goal_budget()? {
+                self.whole.namespace().whole.set_goal(id, None)?;
+                let cause = format!(
+                    "Files change faster than backend \"{id}\" receives them, so its last whole \
+                     state does not advance"
+                );
+                if is_ready {
+                    self.whole.set_alarm(id, Some(&cause));
+                }
+            }
+        }
+
+        if has_no_room && let bytes @ 1.. = self.superseded_bytes()? {
+            let cause = format!(
+                "Backend \"{id}\" has no room for the present files beside its last whole state, \
+                 which keeps {} of earlier versions",
+                ByteSize(bytes)
+            );
+            self.whole.set_alarm(id, Some(&cause));
+        }
+        Ok(())
+    }
+
+    fn has_no_room(&self) -> Result<bool> {
+        let next = self.pursuit.awaited.as_ref().and_then(|(_, awaited)| awaited.last());
+        let record = next.map(|root| self.whole.namespace().content(root)).transpose()?.flatten();
+        let bytes = record.map_or(0, |record| record.stored_bytes());
+
+        Ok(self.place.state == BackendState::Full
+            || self.place.stopped
+            || self.place.space.is_some_and(|(_, free)| free < bytes))
+    }
+
+    /// Returns the size of the contents that the backend's whole point has, and no file.
+    fn superseded_bytes(&self) -> Result<u64> {
+        let namespace = self.whole.namespace();
+        let marks = self.points.whole_on(&self.place.id);
+        let Some((point, _)) = marks.first() else { return Ok(0) };
+
+        let mut bytes = 0u64;
+        namespace.whole.each_changed_content(point.number, &|_| Ok(false), &mut |root| {
+            let record = namespace.content(root)?.filter(|record| record.refs == 0);
+            bytes = bytes.saturating_add(record.map_or(0, |record| record.stored_bytes()));
+            Ok(())
+        })?;
+        Ok(bytes)
+    }
+}

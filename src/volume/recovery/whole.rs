@@ -1,0 +1,152 @@
+//! Finds the last whole state among the restore points of a recovered tree.
+//!
+//! The newest state on a backend that lagged has gaps, which a recovery fills file by file. The
+//! result can mix moments: it may keep the deletion of a file, and lack the file that replaced it.
+
+use std::collections::BTreeSet;
+
+use crate::metadata::{
+    EventKind, EventRecord, FileCounts, MetadataError, Namespace, Points, RestorePoint,
+};
+use crate::replication::{Survey, Unsent, may_be_acknowledged};
+use crate::runtime::{Clock, SystemClock};
+use crate::types::{BackendId, Timestamp};
+use crate::volume::workers::restore_points::mass_change::excuse_losses;
+
+/// Which state the user wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    Newest,
+    Whole,
+}
+
+/// What the recovery had to do to the newest state.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Gaps {
+    pub has_undone_changes: bool,
+    pub has_undone_acknowledged: bool,
+    pub has_unreadable_files: bool,
+}
+
+/// A restore point of which the reachable backends have the data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WholeState {
+    pub name: String,
+    pub time: Timestamp,
+    pub files: u64,
+    pub bytes: u64,
+    /// Its files that the backends have lost since.
+    pub unreadable_files: u64,
+}
+
+/// How the newest state compares with a single moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Wholeness {
+    /// Some file was rolled back or removed, or cannot be read.
+    pub has_gaps: bool,
+    /// It lacks an acknowledged change, and may have later ones.
+    pub is_mixed: bool,
+    /// The state to go back to, unless the newest one is whole or there is none.
+    pub whole: Option<WholeState>,
+}
+
+/// Returns the newest point that one of the `reachable` backends is known to have had in full.
+fn last_marked<'p>(
+    points: &'p Points,
+    reachable: &BTreeSet<BackendId>,
+) -> Option<&'p RestorePoint> {
+    let is_marked =
+        |point: &&RestorePoint| point.whole_on.iter().any(|mark| reachable.contains(&mark.backend));
+    points.finished().filter(is_marked).max_by_key(|point| point.number)
+}
+
+/// Returns the newest point without an unreadable file. Damage to old files must not make a much
+/// older point win, so none before the `marked` one is taken.
+fn choose<'p>(
+    points: &'p Points,
+    marked: Option<&RestorePoint>,
+    unreadable: &FileCounts,
+) -> Option<&'p RestorePoint> {
+    let unreadable_in = |point: &RestorePoint| unreadable.get(&point.number).copied().unwrap_or(0);
+    let is_candidate = |point: &&RestorePoint| match marked {
+        Some(marked) => point.number >= marked.number,
+        None => point.files > 0 && unreadable_in(point) == 0,
+    };
+    let candidates = points.finished().filter(is_candidate);
+    candidates.min_by_key(|point| (unreadable_in(point), std::cmp::Reverse(point.number)))
+}
+
+/// Judges a loaded tree. It lists the whole state as a restore point, and holds it if the user keeps
+/// a tree that mixes moments.
+pub(super) fn examine(
+    namespace: &Namespace,
+    reachable: &BTreeSet<BackendId>,
+    gaps: Gaps,
+    wanted: Wanted,
+) -> Result<Wholeness, MetadataError> {
+    if gaps.has_undone_changes {
+        excuse_losses(namespace)?;
+    }
+    let points = namespace.points.list();
+    let marked = last_marked(&points, reachable);
+    let has_gaps = gaps.has_undone_changes || gaps.has_unreadable_files;
+
+    // A write to an open file that no backend has received leaves no gap that could be seen.
+    let may_lack_writes = match marked.filter(|_| wanted == Wanted::Whole) {
+        Some(point) => namespace.facts.has_unreplicated_acknowledgement(point.created.seconds)?,
+        None => false,
+    };
+    if !has_gaps && !may_lack_writes {
+        return Ok(Wholeness::default());
+    }
+
+    let mut lacks_acknowledged = false;
+    let unreadable = namespace.census.unreadable_files(reachable, &mut |inode| {
+        lacks_acknowledged = lacks_acknowledged || may_be_acknowledged(namespace, inode)?;
+        Ok(())
+    })?;
+    let point = choose(&points, marked, &unreadable);
+    let unreadable_in = |point: &RestorePoint| unreadable.get(&point.number).copied().unwrap_or(0);
+
+    // A backend that holds only a share was never expected to have the other files.
+    let is_behind = marked.is_some() && point.is_some_and(|point| unreadable_in(point) == 0);
+    let is_mixed = gaps.has_undone_acknowledged || (lacks_acknowledged && is_behind);
+    if let Some(point) = point {
+        namespace
+            .points
+            .hold(point.number, point.held || (is_mixed && wanted == Wanted::Newest))?;
+    }
+
+    let whole = point.map(|point| WholeState {
+        name: point.name(),
+        time: point.created,
+        files: point.files,
+        bytes: point.bytes,
+        unreadable_files: unreadable_in(point),
+    });
+    Ok(Wholeness { has_gaps, is_mixed, whole })
+}
+
+/// Does for a fast-forward what [`examine`] does for a recovery, and reports a mixed tree.
+pub(in crate::volume) fn hold_if_mixed(
+    namespace: &Namespace,
+    survey: &Survey,
+    unsent: &Unsent,
+    has_undone_acknowledged: bool,
+) -> Result<(), MetadataError> {
+    let reachable = survey.backends.iter().map(|one| one.id.clone()).collect();
+    let has_undone_changes = *unsent != Unsent::default();
+    let gaps = Gaps { has_undone_changes, has_undone_acknowledged, has_unreadable_files: false };
+    let wholeness = examine(namespace, &reachable, gaps, Wanted::Newest)?;
+
+    if let Some(WholeState { name, .. }) = wholeness.whole.filter(|_| wholeness.is_mixed) {
+        let detail = format!(
+            "the files mix moments, because the backends lack some saved changes and have later \
+             ones; the last whole state is held as the restore point {name}"
+        );
+        tracing::warn!("{detail}");
+        let event = EventRecord::new(SystemClock.now(), EventKind::WriteLost, "volume");
+        namespace.append_event(&event.detail(detail))?;
+    }
+    Ok(())
+}

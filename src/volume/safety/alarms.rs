@@ -1,0 +1,158 @@
+//! Raises an alarm for each condition that needs one, and says what to do about any alarm.
+
+use std::time::Duration;
+
+use super::facts::SafetyFacts;
+use super::verdict::{awaits_disks, conditions};
+use crate::backends::Topic;
+use crate::protocol::operations::status::safety::ConditionKind;
+use crate::replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
+use crate::types::{BackendId, Suggestion};
+use crate::volume::schedule_log::ALARM_PREFIX;
+
+/// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
+///
+/// They use the existing alarm kinds, so hooks that are already configured receive them.
+const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
+    (
+        ConditionKind::Fenced,
+        AlarmKind::BelowMin,
+        false,
+        "run `cairn umount`; unsent data stays in the volume folder, and the next mount fast-forwards or reports a conflict",
+    ),
+    (
+        ConditionKind::Conflict,
+        AlarmKind::Corrupt,
+        false,
+        "compare the two sides with `cairn conflict show`, then run `cairn conflict resolve --keep SIDE` (mine or theirs)",
+    ),
+    (
+        ConditionKind::UnreadableFiles,
+        AlarmKind::Corrupt,
+        true,
+        "attach the backends that have them; `cairn pin ls --state below_min` lists the files",
+    ),
+    (
+        ConditionKind::CheckpointNotReplicated,
+        AlarmKind::BelowMin,
+        true,
+        "bring a backend back, or add one on another disk (`cairn backend add URL`)",
+    ),
+    (
+        ConditionKind::RecoveryCheckFailed,
+        AlarmKind::Corrupt,
+        true,
+        "fix the cause, then run `cairn heal`; or replace the backend (`cairn backend replace ID URL`)",
+    ),
+];
+
+/// Starts the subject of the alarm for a backup target whose locks were not renewed.
+pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
+
+/// The subjects of a cluster's alarms.
+const NO_LEADER: &str = "no_leader";
+const NO_SUCCESSOR: &str = "no_successor";
+
+/// Returns the recommended action for an alarm.
+pub(crate) fn advice(alarm: &Alarm) -> String {
+    if alarm.kind == AlarmKind::BackendDown {
+        return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
+    }
+    if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
+        return format!("fix the cause, then run {}", Suggestion::cairn("schedule run").arg(name));
+    }
+    if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
+        return "if the change was not intended, stop its cause and run that command".to_owned();
+    }
+    if alarm.subject.starts_with(BACKUP_LOCK_ALARM) {
+        return "fix the cause, then run `cairn backup renew --from URL`; --stop ends its renewals"
+            .to_owned();
+    }
+    if [NO_LEADER, NO_SUCCESSOR].contains(&alarm.subject.as_str()) {
+        return format!("{} shows the state of each node", Suggestion::cairn("cluster status"));
+    }
+    if let Some(id) = alarm.subject.strip_suffix(WHOLE_POINT_ALARM) {
+        let abandon =
+            Suggestion::cairn("gc --run --no-grace --backend").arg(id).words("--abandon-whole");
+        return format!(
+            "give the backend more space or bandwidth; or give up its last whole state, the \
+             automatic restore points and its trash with {abandon}"
+        );
+    }
+    if let Some((id, topic)) = notice_of(alarm) {
+        return topic.advice().replace(" ID", &format!(" {id}"));
+    }
+    if alarm.kind == AlarmKind::Capacity {
+        return capacity_advice(&alarm.subject);
+    }
+    let condition = ALARMS
+        .iter()
+        .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
+    condition.map_or(alarm.kind.advice(), |(.., advice)| advice).to_owned()
+}
+
+fn capacity_advice(subject: &str) -> String {
+    let gc = Suggestion::cairn("gc --run");
+    let raise = match subject {
+        "cache" => return format!("{} shows what blocks eviction", Suggestion::cairn("status")),
+        "volume" => {
+            let raise = Suggestion::cairn("config set capacity.alarm_bytes=SIZE");
+            return format!("delete files, or raise the threshold with {raise}");
+        }
+        "local" => Suggestion::cairn("config set capacity.local_alarm_bytes=SIZE"),
+        id => Suggestion::cairn("backend set").arg(id).words("alarm=SIZE"),
+    };
+    format!("free space there ({gc}); if it has enough, raise the threshold with {raise}")
+}
+
+/// Returns the kind and subject of the alarm for an urgent notice of a backend.
+fn alarm_for(id: &BackendId, topic: Topic) -> (AlarmKind, String) {
+    let kind = match topic {
+        Topic::Funds => AlarmKind::Cost,
+        Topic::Collection | Topic::Trimming => AlarmKind::Capacity,
+        _ => AlarmKind::BelowMin,
+    };
+    (kind, format!("{id}/{}", topic.as_str()))
+}
+
+/// The inverse of [`alarm_for`].
+fn notice_of(alarm: &Alarm) -> Option<(BackendId, Topic)> {
+    let (id, name) = alarm.subject.split_once('/')?;
+    Some((id.parse().ok()?, Topic::URGENT.into_iter().find(|topic| topic.as_str() == name)?))
+}
+
+/// Raises and clears the alarms of the conditions.
+pub(super) fn observe(facts: &SafetyFacts, registry: &Registry, events: &Events, delay: Duration) {
+    let conditions = conditions(facts);
+    for (condition, kind, delayed, _) in ALARMS {
+        let cause = conditions.iter().find(|one| one.kind == condition);
+        let cause = cause.filter(|_| !awaits_disks(facts, condition));
+        let cause = cause.map(|one| one.detail.trim_end_matches('.'));
+        let delay = if delayed { delay } else { Duration::ZERO };
+        events.observe(kind, condition.as_str(), cause, delay);
+    }
+
+    let peers = registry.peers();
+    let problems = peers.map(|peers| [peers.leader_problem(), peers.successor_problem()]);
+    for (subject, cause) in [NO_LEADER, NO_SUCCESSOR].into_iter().zip(problems.unwrap_or_default())
+    {
+        events.observe(AlarmKind::BelowMin, subject, cause.as_deref(), delay);
+    }
+    observe_notices(registry, events);
+}
+
+fn observe_notices(registry: &Registry, events: &Events) {
+    let notices = registry.notices();
+    for (id, notice) in notices.iter().filter(|(_, one)| Topic::URGENT.contains(&one.topic)) {
+        let (kind, subject) = alarm_for(id, notice.topic);
+        events.raise(kind, &subject, &format!("Backend \"{id}\": {}", notice.text));
+    }
+    for alarm in events.alarms() {
+        let Some((id, topic)) = notice_of(&alarm) else { continue };
+        // An unreachable backend has observed nothing, so its alarms stay.
+        let is_down = registry.contains(&id) && registry.get(&id).is_none();
+        if !is_down && !notices.iter().any(|(of, one)| *of == id && one.topic == topic) {
+            events.clear(alarm.kind, &alarm.subject);
+        }
+    }
+}

@@ -1,0 +1,371 @@
+//! Assesses whether all acknowledged writes would survive the loss of this machine.
+//!
+//! The [`Assessor`] gathers `facts` from the running volume, and `verdict` judges them.
+
+mod alarms;
+mod facts;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+
+pub(crate) use self::alarms::{BACKUP_LOCK_ALARM, advice};
+use self::facts::{BackendFacts, SafetyFacts};
+pub(super) use self::verdict::stale_cause;
+use super::backend::unplugged;
+use super::handle::Volume;
+use super::workers::recovery_check::CheckRecord;
+use crate::backends::{Topic, public_warning};
+use crate::config::Upkeep;
+use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
+use crate::protocol::operations::status::safety::{
+    Backlog, ConflictSummary, Following, LockExpiry, Safety, UnreplicatedChanges,
+};
+use crate::replication::machine::{Candidate, Places};
+use crate::replication::{
+    BlockCheck, Checkpointer, Conflict, Events, Follower, OutageContext, Registry, Replicator,
+    WholePoints,
+};
+use crate::runtime::Clock;
+use crate::types::{BackendId, Suggestion, Timestamp};
+use crate::vfs::Vfs;
+
+/// Maximum number of queue entries that one `cairn status` reads.
+const BACKLOG_SAMPLE: usize = 512;
+
+/// Measures the head of the replication queue, and adds the files in it to the lag.
+pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
+    let namespace = &volume.namespace;
+    let queued = namespace.stats().queued;
+    if queued == 0 || volume.follower.is_some() {
+        return Ok(());
+    }
+    let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
+    let page = namespace.pins_page(&PinOrder::Waiting, None, limits, &mut |_, _| true)?;
+    let mut backlog = Backlog { bytes: 0, oldest_s: 0, partial: queued > BACKLOG_SAMPLE as u64 };
+    let now = volume.clock.now().seconds;
+    for pin in &page.pins {
+        let since = namespace.queue_row(&pin.root)?.map_or(now, |row| row.since.seconds);
+        backlog.bytes =
+            backlog.bytes.saturating_add(pin.record.size.saturating_sub(pin.record.holes));
+        let age_s = now.saturating_sub(since).try_into().unwrap_or(0);
+        backlog.oldest_s = backlog.oldest_s.max(age_s);
+        if !pin.record.is_elsewhere() {
+            safety.lag_ms = safety.lag_ms.max(age_s.saturating_mul(1000));
+        }
+    }
+    safety.backlog = Some(backlog);
+    Ok(())
+}
+
+pub(crate) struct Assessor {
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    checkpointer: Arc<Checkpointer>,
+    whole_points: Arc<WholePoints>,
+    vfs: Arc<Vfs>,
+    replicator: Arc<Replicator>,
+    upkeep: Arc<RwLock<Upkeep>>,
+    clock: Arc<dyn Clock>,
+    follower: Option<Arc<Follower>>,
+}
+
+impl Assessor {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            namespace: Arc::clone(&volume.namespace),
+            registry: Arc::clone(&volume.registry),
+            checkpointer: Arc::clone(&volume.checkpointer),
+            whole_points: Arc::clone(&volume.whole_points),
+            vfs: Arc::clone(&volume.vfs),
+            replicator: Arc::clone(&volume.replicator),
+            upkeep: Arc::clone(&volume.upkeep),
+            clock: Arc::clone(&volume.clock),
+            follower: volume.follower.clone(),
+        }
+    }
+
+    /// Calls `describe` with the current context of any outage.
+    pub fn describe_outage(&self, describe: impl FnOnce(&OutageContext<'_>) -> String) -> String {
+        let (places, paused) = {
+            let backends = self.registry.fleet().read();
+            (backends.places(), backends.is_paused())
+        };
+        let settings = self.upkeep.read().replication.clone();
+        describe(&OutageContext {
+            namespace: &self.namespace,
+            places: &places,
+            policy: &self.replicator.policies().base(),
+            grace: Duration::from_secs(settings.grace_s),
+            automatic: settings.automatic,
+            paused,
+            now: self.clock.now(),
+        })
+    }
+
+    pub fn assess(&self) -> Safety {
+        let facts = self.gather();
+        let open = self.vfs.write.interval.uncommitted();
+        let lag = if verdict::has_remote_backend(&facts) && !self.vfs.is_read_only() {
+            self.vfs.journal().lag().max(open.oldest_closed)
+        } else {
+            Duration::ZERO
+        };
+
+        let mut warnings = warnings(&self.registry.places());
+        let mut public_backends = Vec::new();
+        for spec in self.registry.specs() {
+            if let Some(warning) = public_warning(&spec) {
+                warnings.push(warning);
+                public_backends.push(spec.id.to_string());
+            }
+        }
+        warnings.extend(facts.leader_problem.clone().filter(|_| facts.following.is_some()));
+        let notices = self.registry.notices().into_iter();
+        let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
+        warnings.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
+
+        let oldest_s = open.oldest.as_secs();
+        Safety {
+            conditions: verdict::conditions(&facts),
+            backends: facts.backends.iter().map(|one| verdict::coverage(&facts, one)).collect(),
+            conflicts: self.checkpointer.conflicts().iter().map(summary).collect(),
+            warnings,
+            notes: Vec::new(),
+            holds: Vec::new(),
+            public_backends,
+            locks: self.locks(),
+            unplugged: unplugged::disks(&self.registry, &self.namespace),
+            unreplicated: UnreplicatedChanges { files: open.files, bytes: open.bytes, oldest_s },
+            backlog: None,
+            lag_ms: lag.as_millis() as u64,
+            journal_files: self.namespace.chains.count() as u64,
+            following: facts.following,
+        }
+    }
+
+    /// Raises and clears the alarms of the conditions.
+    pub fn observe(&self, events: &Events, delay: Duration) {
+        alarms::observe(&self.gather(), &self.registry, events, delay);
+    }
+
+    fn gather(&self) -> SafetyFacts {
+        // Before the coverage, so that a check that ends meanwhile shows in one of the two.
+        let (places, being_checked) = self.backends_being_checked();
+        let stats = self.namespace.stats();
+        let coverage = self.namespace.holdings.coverage();
+        let metadata = self.checkpointer.metadata_state();
+        let open = self.vfs.write.interval.uncommitted();
+        let following = self.follower.as_deref().map(following);
+
+        let backends = places.all.iter().filter(|one| !one.id.is_local()).map(|backend| {
+            let id = &backend.id;
+            let has_every_change = metadata.holders.contains(id)
+                && self.vfs.journal().is_complete_at(id)
+                && !self.is_outdated_disk(id);
+            BackendFacts {
+                has_every_change,
+                is_being_checked: being_checked.contains(id),
+                lacking_files: coverage.files(|holders| !holders.has_trusted(id)),
+                ..self.backend_facts(backend, &places)
+            }
+        });
+
+        // A follower learns of a file before it learns of its replicas.
+        let is_pending = |holders: &Holders| following.is_some() && holders.copies.is_empty();
+        let is_on_unplugged_disk = |holders: &Holders| {
+            holders.copies.iter().any(|copy| self.registry.is_unplugged(&copy.id))
+        };
+        let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
+        let is_protected = |holders: &Holders| {
+            holders.copies.iter().any(|copy| copy.trusted && protects(&copy.id))
+        };
+        let unreplayed = match following {
+            Some(_) => Ok(0),
+            None => self.namespace.chains.unreplayed_chains().map(|chains| chains.len() as u64),
+        };
+
+        SafetyFacts {
+            backends: backends.collect(),
+            has_content: stats.files > 0 || stats.directories > 1,
+            total_files: stats.files.max(coverage.files(|_| true)),
+            unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places)),
+            lost_files: coverage
+                .files(|one| is_unreadable(one, &places) && !is_on_unplugged_disk(one)),
+            damaged_files: self.vfs.write.recovery.held_files().len() as u64,
+            local_only_files: coverage.files(|holders| !is_protected(holders)),
+            overdue_files: open.overdue,
+            journal_error: unreplayed.as_ref().err().map(ToString::to_string),
+            unreplayed_files: unreplayed.unwrap_or(0),
+            has_local_syncs: metadata.local_syncs || open.acknowledged || self.has_stranded_bytes(),
+            awaits_a_disk: !places.unplugged.is_empty(),
+            is_block_check_pending: BlockCheck::is_pending(&self.namespace).unwrap_or(true),
+            conflicts: self.checkpointer.conflicts().len() as u64,
+            fence_reason: self.registry.fence_reason(),
+            is_standby: self.vfs.base.access.is_frozen(),
+            leader_problem: self.registry.peers().and_then(|peers| peers.leader_problem()),
+            ahead: metadata.ahead.first().cloned(),
+            unchecked: metadata.unchecked.first().or(being_checked.first()).cloned(),
+            following,
+        }
+    }
+
+    /// Returns the facts that do not depend on the files, and the worst values of the others.
+    fn backend_facts(&self, backend: &Candidate, places: &Places) -> BackendFacts {
+        let id = &backend.id;
+        let check = CheckRecord::load(&self.namespace, id);
+        let check = check.unwrap_or_else(|error| CheckRecord::unreadable(&error));
+
+        // Without a leader, nothing updates the records of a voter that was wiped or is behind.
+        let set = self.registry.voting.known().unwrap_or_default();
+        let voter = set.voters.iter().find(|(_, voter)| *voter == id).map(|(store, _)| store);
+        let markers = self.registry.markers();
+        // Otherwise the next garbage collection ends its whole point.
+        let is_due_every_file = places.gets_every_file(id, &self.replicator.policies().base());
+
+        BackendFacts {
+            id: id.clone(),
+            is_remote: is_remote(backend, places),
+            is_given_up: backend.given_up,
+            is_unplugged: self.registry.is_unplugged(id),
+            has_every_change: false,
+            lacks_first_checkpoint: self.checkpointer.lacks_first_checkpoint(id),
+            is_being_checked: true,
+            is_wiped: voter.zip(markers.get(id)).is_some_and(|(voter, found)| voter != found),
+            is_out_of_sync: voter.is_some_and(|store| !set.members.contains(store)),
+            lacking_files: u64::MAX,
+            recovery_checked: check.passed,
+            recovery_problem: check.problem,
+            whole_as_of: is_due_every_file.then(|| self.whole_as_of(id)).flatten(),
+        }
+    }
+
+    fn whole_as_of(&self, id: &BackendId) -> Option<Timestamp> {
+        match self.whole_points.restorable_from(id) {
+            Ok(point) => point.map(|point| point.created),
+            Err(error) => {
+                tracing::error!(%error, backend = %id, "cannot find the last whole state");
+                None
+            }
+        }
+    }
+
+    /// Returns the locations, and the backends whose copies the coverage may count wrongly: their
+    /// check has not ended, or it has found damage that is not recorded yet.
+    fn backends_being_checked(&self) -> (Arc<Places>, Vec<BackendId>) {
+        let backends = self.registry.fleet().read();
+        let places = backends.places();
+        let mut unchecked = backends.returned();
+        drop(backends);
+        let records = self.namespace.backend_records().unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the records of the backends");
+            Vec::new()
+        });
+        for backend in &places.all {
+            let record = records.iter().find(|(id, _)| *id == backend.id);
+            let recorded = record.map(|(_, record)| record.trusted_since).unwrap_or_default();
+            if backend.trusted_since > recorded {
+                unchecked.push(backend.id.clone());
+            }
+        }
+        (places, unchecked)
+    }
+
+    /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some time
+    /// to receive those that nobody has synced, but this one will not receive them.
+    fn is_outdated_disk(&self, id: &BackendId) -> bool {
+        let has_every_change = || {
+            self.checkpointer.has_every_change(id).unwrap_or_else(|error| {
+                tracing::error!(%error, "cannot check the metadata for changes");
+                false
+            })
+        };
+        self.registry.is_unplugged(id)
+            && (self.vfs.write.interval.uncommitted().files > 0 || !has_every_change())
+    }
+
+    fn locks(&self) -> Vec<LockExpiry> {
+        let backends = self.registry.reachable().into_iter();
+        backends
+            .filter_map(|(id, one)| Some(LockExpiry::new(id.to_string(), one.locked_until()?)))
+            .collect()
+    }
+
+    fn has_stranded_bytes(&self) -> bool {
+        self.vfs.write.recovery.has_stranded_bytes().unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the staged files");
+            true
+        })
+    }
+}
+
+/// Returns the position and lag of a follower.
+pub(crate) fn following(follower: &Follower) -> Following {
+    let progress = follower.progress();
+    let lag_ms = progress.current_at.map(|at| at.elapsed().as_millis() as u64);
+    Following { sequence: progress.sequence(), lag_ms, problem: progress.problem }
+}
+
+/// Returns whether a backend holds replicas on a different device than the volume folder.
+fn is_remote(backend: &Candidate, places: &Places) -> bool {
+    let local = places.get(&BackendId::local());
+    backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
+}
+
+fn protects(backend: &Candidate, places: &Places) -> bool {
+    is_remote(backend, places) && !backend.given_up
+}
+
+fn is_unreadable(holders: &Holders, places: &Places) -> bool {
+    if holders.copies.is_empty() {
+        // A cache holds new files without a replica record.
+        return holders.all_bad || !places.is_local_cache();
+    }
+    !holders.copies.iter().any(|copy| places.get(&copy.id).is_some_and(|one| one.readable))
+}
+
+/// Returns the backends that share a disk with the volume folder.
+pub(crate) fn same_disk_backends(places: &Places) -> impl Iterator<Item = &Candidate> {
+    places.all.iter().filter(|one| !one.id.is_local() && one.durable && !is_remote(one, places))
+}
+
+/// Returns a warning for each backend that shares a disk with the volume folder.
+pub(crate) fn warnings(places: &Places) -> Vec<String> {
+    let warn = |backend: &Candidate| {
+        format!(
+            "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",
+            backend.id
+        )
+    };
+    same_disk_backends(places).map(warn).collect()
+}
+
+/// Returns a warning if other users can enter the volume folder. Its mode, 0700 at creation, is the
+/// only protection of the data in it.
+pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
+    let is_open = std::fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o011 != 0);
+    is_open.then(|| {
+        format!(
+            "other users can enter the volume folder and read every file's content there; run {}",
+            Suggestion::program("chmod 700").path(dir)
+        )
+    })
+}
+
+pub(crate) fn summary(conflict: &Conflict) -> ConflictSummary {
+    let manifest = &conflict.head.manifest;
+    ConflictSummary {
+        id: conflict.id.clone(),
+        cid: conflict.head.cid.to_string(),
+        written: humantime::format_rfc3339_seconds(manifest.created.to_system()).to_string(),
+        files: manifest.files,
+        bytes: manifest.bytes,
+        readable: conflict.is_complete(),
+    }
+}

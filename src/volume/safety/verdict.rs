@@ -1,0 +1,207 @@
+//! Judges whether all acknowledged writes would survive the loss of this machine. Performs no I/O.
+
+use super::facts::{BackendFacts, SafetyFacts};
+use crate::protocol::operations::status::safety::{
+    BackendCoverage, Condition, ConditionKind, Following, WholeCoverage,
+};
+use crate::types::counted;
+use crate::types::input::time::rfc3339;
+use crate::volume::file_names::printable_once;
+
+/// A follower whose updates have failed for this long is `behind`.
+const STALE_AFTER_MS: u64 = 15_000;
+
+/// Returns the description of a condition, if the volume is in it.
+type Rule = fn(&SafetyFacts) -> Option<String>;
+
+/// The most serious first.
+const RULES: [(ConditionKind, Rule); 14] = [
+    (ConditionKind::Fenced, fenced),
+    (ConditionKind::Conflict, conflict),
+    (ConditionKind::UnreadableFiles, unreadable_files),
+    (ConditionKind::CheckpointNotReplicated, changes_not_replicated),
+    (ConditionKind::LocalOnlyFiles, local_only_files),
+    (ConditionKind::LocalSyncs, local_syncs),
+    (ConditionKind::OpenFilesOverdue, open_files_overdue),
+    (ConditionKind::Behind, behind_a_backend),
+    (ConditionKind::Behind, behind_the_writer),
+    (ConditionKind::Behind, standby),
+    (ConditionKind::Behind, behind_the_journal),
+    (ConditionKind::BackendUnchecked, backend_unchecked),
+    (ConditionKind::RecoveryCheckFailed, recovery_check_failed),
+    (ConditionKind::RecoveryUnverified, recovery_unverified),
+];
+
+/// Returns the conditions that deny `ok`.
+pub(super) fn conditions(facts: &SafetyFacts) -> Vec<Condition> {
+    let apply =
+        |(kind, rule): (ConditionKind, Rule)| Some(Condition { kind, detail: rule(facts)? });
+    RULES.into_iter().filter_map(apply).collect()
+}
+
+/// Returns what one backend could restore by itself.
+pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCoverage {
+    let is_lost = backend.is_given_up || backend.is_wiped;
+    let can_start = backend.recovery_problem.is_none();
+    let has_changes = backend.has_every_change && !facts.has_local_syncs;
+    let checkpoint = can_start && (has_changes || !facts.has_content);
+    let is_trusted = !is_lost && !backend.is_out_of_sync && !backend.is_being_checked;
+
+    // A disk in a drawer keeps its whole point, even after its copies have stopped counting.
+    let whole_as_of = backend.whole_as_of.filter(|_| can_start && !backend.is_wiped);
+    BackendCoverage {
+        id: backend.id.to_string(),
+        complete: backend.lacking_files == 0 && checkpoint && is_trusted,
+        files: if is_lost { 0 } else { facts.total_files.saturating_sub(backend.lacking_files) },
+        total_files: facts.total_files,
+        checkpoint,
+        recovery_checked: backend.recovery_checked.map(rfc3339),
+        whole: whole_as_of.map(|time| WholeCoverage {
+            time: rfc3339(time),
+            waiting_files: backend.lacking_files,
+        }),
+    }
+}
+
+/// Returns whether a condition ends when the removable disks return, which are not overdue.
+pub(super) fn awaits_disks(facts: &SafetyFacts, condition: ConditionKind) -> bool {
+    match condition {
+        _ if !facts.awaits_a_disk => false,
+        ConditionKind::CheckpointNotReplicated => is_every_backend_unplugged(facts),
+        ConditionKind::UnreadableFiles => facts.damaged_files == 0 && facts.lost_files == 0,
+        _ => false,
+    }
+}
+
+pub(in crate::volume) fn stale_cause(following: &Following) -> Option<&String> {
+    following.problem.as_ref().filter(|_| following.lag_ms.is_none_or(|lag| lag >= STALE_AFTER_MS))
+}
+
+fn remote_backends(facts: &SafetyFacts) -> impl Iterator<Item = &BackendFacts> {
+    facts.backends.iter().filter(|backend| backend.is_remote)
+}
+
+pub(super) fn has_remote_backend(facts: &SafetyFacts) -> bool {
+    remote_backends(facts).next().is_some()
+}
+
+fn is_every_backend_unplugged(facts: &SafetyFacts) -> bool {
+    has_remote_backend(facts) && remote_backends(facts).all(|backend| backend.is_unplugged)
+}
+
+/// Only the writer knows what is not replicated yet.
+fn is_writer(facts: &SafetyFacts) -> bool {
+    facts.fence_reason.is_none() && facts.following.is_none()
+}
+
+fn files_have(count: u64) -> String {
+    counted(count, "file has", "files have")
+}
+
+fn fenced(facts: &SafetyFacts) -> Option<String> {
+    facts.fence_reason.as_ref().map(|reason| format!("This mount accepts no writes: {reason}."))
+}
+
+fn conflict(facts: &SafetyFacts) -> Option<String> {
+    (facts.conflicts > 0).then(|| {
+        let count = counted(facts.conflicts, "conflict is", "conflicts are");
+        format!("Another copy of this volume has diverged; {count} unresolved.")
+    })
+}
+
+fn unreadable_files(facts: &SafetyFacts) -> Option<String> {
+    if facts.unreadable_files > 0 {
+        return Some(format!("{} no reachable copy.", files_have(facts.unreadable_files)));
+    }
+    (facts.damaged_files > 0).then(|| {
+        let files = files_have(facts.damaged_files);
+        format!("{files} damaged data that only the journal of a backend can repair.")
+    })
+}
+
+fn changes_not_replicated(facts: &SafetyFacts) -> Option<String> {
+    let up_to_date = || remote_backends(facts).filter(|backend| backend.has_every_change);
+    let is_replicated = up_to_date().any(|backend| !backend.is_given_up);
+    if is_replicated || !has_remote_backend(facts) || !facts.has_content || !is_writer(facts) {
+        return None;
+    }
+
+    let detail = if is_every_backend_unplugged(facts) {
+        "The latest changes exist only on this machine."
+    } else if up_to_date().next().is_some() {
+        "Every backend that is up to date is unreachable."
+    } else {
+        "The latest changes to files or their attributes are on no backend yet."
+    };
+    Some(detail.to_owned())
+}
+
+fn local_only_files(facts: &SafetyFacts) -> Option<String> {
+    let count = facts.local_only_files;
+    if count > 0 && is_writer(facts) {
+        return Some(if is_every_backend_unplugged(facts) {
+            format!("{} only on this machine.", counted(count, "file exists", "files exist"))
+        } else {
+            format!("{} no trusted copy outside this disk.", files_have(count))
+        });
+    }
+    let is_alone = !has_remote_backend(facts) && facts.has_content && facts.following.is_none();
+    is_alone.then(|| "The volume has no backend outside this disk.".to_owned())
+}
+
+fn local_syncs(facts: &SafetyFacts) -> Option<String> {
+    let applies = facts.has_local_syncs && has_remote_backend(facts) && facts.has_content;
+    applies.then(|| "Some synced changes are only on this disk so far.".to_owned())
+}
+
+fn open_files_overdue(facts: &SafetyFacts) -> Option<String> {
+    let count = facts.overdue_files;
+    (count > 0).then(|| format!("{} changes that are overdue for replication.", files_have(count)))
+}
+
+fn behind_a_backend(facts: &SafetyFacts) -> Option<String> {
+    let id = facts.ahead.as_ref()?;
+    Some(format!("Backend \"{id}\" has newer changes; the next mount loads them."))
+}
+
+fn behind_the_writer(facts: &SafetyFacts) -> Option<String> {
+    let problem = stale_cause(facts.following.as_ref()?)?;
+    Some(format!("This mount may lack the writer's changes: {problem}."))
+}
+
+fn standby(facts: &SafetyFacts) -> Option<String> {
+    let usual = "This node is not its cluster's leader, and does not follow one yet";
+    facts.is_standby.then(|| format!("{}.", facts.leader_problem.as_deref().unwrap_or(usual)))
+}
+
+fn behind_the_journal(facts: &SafetyFacts) -> Option<String> {
+    if let Some(error) = &facts.journal_error {
+        return Some(format!("Cannot check the journal: {error}."));
+    }
+    (facts.unreplayed_files > 0).then(|| {
+        let files = files_have(facts.unreplayed_files);
+        format!(
+            "{files} newer changes in a backend's journal; a mount with all backends loads them."
+        )
+    })
+}
+
+fn backend_unchecked(facts: &SafetyFacts) -> Option<String> {
+    if let Some(id) = &facts.unchecked {
+        return Some(format!("Backend \"{id}\" is being checked."));
+    }
+    let new = facts.backends.iter().find(|one| facts.has_content && one.lacks_first_checkpoint)?;
+    Some(format!("Backend \"{}\" has no checkpoint to recover from yet.", new.id))
+}
+
+fn recovery_check_failed(facts: &SafetyFacts) -> Option<String> {
+    let failures =
+        facts.backends.iter().filter_map(|one| Some((&one.id, one.recovery_problem.as_ref()?)));
+    let (id, problem) = failures.min()?;
+    Some(printable_once(&format!("A recovery could not start from backend \"{id}\": {problem}.")))
+}
+
+fn recovery_unverified(facts: &SafetyFacts) -> Option<String> {
+    let detail = "The blocks of some recovered files have not been looked for yet.";
+    facts.is_block_check_pending.then(|| detail.to_owned())
+}

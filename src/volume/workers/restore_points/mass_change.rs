@@ -1,0 +1,255 @@
+//! Notices that much of the volume was overwritten or deleted, however slowly.
+//!
+//! Each restore point has a count of its files that have been lost since. Ordinary work raises that
+//! count as the point ages, so the *suspect* is the point whose count exceeds that drift the most:
+//! the last one before the damage. It does not expire while it is the suspect, and is held once a
+//! quarter of its files are lost.
+
+use std::time::{Duration, Instant};
+
+use crate::metadata::{FileCounts, InodeRecord, MetadataError, Namespace, RestorePoint};
+use crate::vfs::Vfs;
+
+const DAY_S: u64 = 24 * 3600;
+/// Mounted time for which the point before a mass change stays.
+pub(crate) const HOLD_S: u64 = 7 * DAY_S;
+/// A mass change overwrites or deletes one file in this many, and at least [`MIN_LOST_FILES`].
+const LOST_SHARE: u64 = 4;
+const MIN_LOST_FILES: u64 = 20;
+/// Ordinary work changes up to one file in this many a day.
+const DAILY_DRIFT_SHARE: u64 = 25;
+
+/// Files that are younger than this may be the output of a daily job.
+const SHORT_LIVED_S: i64 = 2 * DAY_S.cast_signed();
+/// Such files stop counting once a hold is this old, or once there are this many holds.
+const RECURRENCE_S: u64 = 3600;
+const MAX_HOLDS_FOR_NEW_FILES: usize = 2;
+
+/// A burst has ended after this time without a request.
+const BURST_END: Duration = Duration::from_secs(2);
+/// Counting pauses for this multiple of its own duration, up to [`MAX_PAUSE`].
+const PAUSE_FACTOR: u32 = 100;
+const MAX_PAUSE: Duration = Duration::from_mins(10);
+
+/// The last point before the largest unusual loss of files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Suspect {
+    pub point: u64,
+    pub lost_files: u64,
+    pub is_mass_change: bool,
+}
+
+/// Returns the suspect among the listed `points` at the mounted time `now_s`.
+fn suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Suspect> {
+    let candidates = points.iter().filter(|point| !point.is_judged).filter_map(|point| {
+        let lost_files = *lost.get(&point.number)?;
+        // A point is the state of the tree until the next one.
+        let age_s = now_s.saturating_sub(point.end.map_or(now_s, |end| end.mounted_s));
+        let drift = u128::from(point.files) * u128::from(age_s);
+        let loss = u128::from(lost_files) * u128::from(DAILY_DRIFT_SHARE * DAY_S);
+        Some((loss.checked_sub(drift)?, point, lost_files))
+    });
+    let (_, point, lost_files) =
+        candidates.max_by_key(|(excess, point, _)| (*excess, point.number))?;
+
+    let is_mass_change = lost_files >= point.files / LOST_SHARE;
+    (lost_files >= MIN_LOST_FILES).then_some(Suspect {
+        point: point.number,
+        lost_files,
+        is_mass_change,
+    })
+}
+
+/// Returns the time from which short-lived files do not count, so that a build directory that is
+/// rewritten again and again does not pile up holds.
+fn recurrence_since_s(points: &[RestorePoint], now_s: u64) -> Option<i64> {
+    let is_hold = |point: &&RestorePoint| point.is_kept(now_s) && point.lost_files.is_some();
+    let holds: Vec<&RestorePoint> = points.iter().filter(is_hold).collect();
+    let first = holds.first()?;
+
+    let held_s = HOLD_S.saturating_sub(first.kept_until_s - now_s);
+    (held_s >= RECURRENCE_S || holds.len() >= MAX_HOLDS_FOR_NEW_FILES)
+        .then_some(first.created.seconds)
+}
+
+fn count_lost_files(namespace: &Namespace) -> Result<FileCounts, MetadataError> {
+    let points = namespace.points.list();
+    let recurrence = recurrence_since_s(&points.all, points.clock.seconds());
+    let counts = |file: &InodeRecord, point: &RestorePoint| {
+        let age_s = point.created.seconds.saturating_sub(file.ctime.seconds);
+        recurrence.is_none_or(|since_s| file.ctime.seconds < since_s || age_s >= SHORT_LIVED_S)
+    };
+    namespace.census.lost_files(&counts)
+}
+
+/// Keeps the losses that have been counted from being reported again.
+fn mark_judged(namespace: &Namespace, lost: &FileCounts) -> Result<(), MetadataError> {
+    lost.keys().last().map_or(Ok(()), |last| namespace.points.mark_judged(*last))
+}
+
+/// Must be called after Cairn has replaced files for the user, so that this is not reported.
+pub(crate) fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> {
+    let lost = count_lost_files(namespace)?;
+    let points = namespace.points.list();
+    match suspect(&points.all, &lost, points.clock.seconds()) {
+        Some(suspect) if suspect.is_mass_change => mark_judged(namespace, &lost),
+        _ => Ok(()),
+    }
+}
+
+/// What the counts depend on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct TreeState {
+    requests: u64,
+    last_point: u64,
+    commits: u64,
+}
+
+impl TreeState {
+    fn of(vfs: &Vfs) -> Self {
+        Self {
+            requests: vfs.bursts().changes(),
+            last_point: vfs.namespace().points.list().newest_finished().map_or(0, |one| one.number),
+            commits: vfs.namespace().commits(),
+        }
+    }
+}
+
+/// Keeps the counts of lost files current, at a bounded cost.
+#[derive(Default)]
+pub(super) struct LossWatch {
+    lost: FileCounts,
+    counted_at: Option<TreeState>,
+    paused_until: Option<Instant>,
+    /// The number of requests, and when it was first seen.
+    last_request: Option<(u64, Instant)>,
+}
+
+impl LossWatch {
+    /// Counts again after a burst, after a new point, or if `is_needed`. Returns whether the counts
+    /// are those of the present tree.
+    pub fn update(&mut self, vfs: &Vfs, is_needed: bool) -> Result<bool, MetadataError> {
+        let state = TreeState::of(vfs);
+        let now = Instant::now();
+        self.last_request.take_if(|(requests, _)| *requests != state.requests);
+        let (_, requested) = *self.last_request.get_or_insert((state.requests, now));
+        if self.counted_at == Some(state) {
+            return Ok(true);
+        }
+
+        let has_new_point = self.counted_at.is_none_or(|old| old.last_point != state.last_point);
+        let is_due = is_needed || has_new_point || now - requested >= BURST_END;
+        let is_paused = self.paused_until.is_some_and(|until| now < until);
+        if !is_due || is_paused || vfs.bursts().are_losses_intended() {
+            return Ok(false);
+        }
+
+        let lost = count_lost_files(vfs.namespace())?;
+        self.paused_until = Some(now + MAX_PAUSE.min(now.elapsed() * PAUSE_FACTOR));
+        if vfs.bursts().are_losses_intended() {
+            return Ok(false);
+        }
+        self.lost = lost;
+        self.counted_at = Some(state);
+        Ok(true)
+    }
+
+    /// Returns whether a request or a point has not been followed by a count yet.
+    pub fn is_owed(&self, vfs: &Vfs) -> bool {
+        let state = TreeState::of(vfs);
+        self.counted_at.is_none_or(|old| TreeState { commits: state.commits, ..old } != state)
+    }
+
+    pub fn suspect(&self, namespace: &Namespace) -> Option<Suspect> {
+        let points = namespace.points.list();
+        suspect(&points.all, &self.lost, points.clock.seconds())
+    }
+
+    /// Holds the point before a mass change, and returns it.
+    pub fn hold(
+        &self,
+        namespace: &Namespace,
+        change: Suspect,
+    ) -> Result<RestorePoint, MetadataError> {
+        let point = namespace.points.keep(change.point, HOLD_S, Some(change.lost_files))?;
+        mark_judged(namespace, &self.lost)?;
+        Ok(point)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Timestamp;
+
+    const HOUR_S: u64 = 3600;
+
+    /// Returns hourly points of 1,000 files. Each has its hour as its number.
+    fn hourly_points(hours: u64) -> Vec<RestorePoint> {
+        let mut points = Vec::<RestorePoint>::new();
+        for hour in 0..=hours {
+            let point = RestorePoint {
+                number: hour,
+                created: Timestamp { seconds: (hour * HOUR_S).cast_signed(), nanoseconds: 0 },
+                mounted_s: hour * HOUR_S,
+                files: 1000,
+                ..RestorePoint::default()
+            };
+            if let Some(previous) = points.last_mut() {
+                previous.end_at(&point);
+            }
+            points.push(point);
+        }
+        points
+    }
+
+    /// Returns the suspect after `hours`, if `rate` files an hour were lost from hour `start` on.
+    fn suspect_after(hours: u64, start: u64, rate: u64) -> Option<(u64, bool)> {
+        let lost = (0..=hours).map(|hour| (hour, rate * hours.saturating_sub(hour.max(start))));
+        let found = suspect(&hourly_points(hours), &lost.collect(), hours * HOUR_S);
+        found.map(|suspect| (suspect.point, suspect.is_mass_change))
+    }
+
+    #[test]
+    fn last_point_before_the_damage_is_held() {
+        assert_eq!(suspect_after(11, 10, 249), Some((10, false)));
+        assert_eq!(suspect_after(11, 10, 250), Some((10, true)));
+        assert_eq!(suspect_after(11, 10, 19), None);
+    }
+
+    #[test]
+    fn slow_damage_keeps_its_point_until_it_is_a_mass_change() {
+        for hours in 15..73 {
+            assert_eq!(suspect_after(hours, 10, 4), Some((10, false)), "after {hours} hours");
+        }
+        assert_eq!(suspect_after(73, 10, 4), Some((10, true)));
+    }
+
+    #[test]
+    fn ordinary_work_has_no_suspect() {
+        assert_eq!(suspect_after(1000, 0, 1), None);
+    }
+
+    #[test]
+    fn judged_points_are_not_suspected_again() {
+        let mut points = hourly_points(2);
+        points[0].is_judged = true;
+        assert_eq!(suspect(&points, &[(0, 900)].into(), 2 * HOUR_S), None);
+    }
+
+    #[test]
+    fn new_files_stop_counting_once_a_mass_change_recurs() {
+        let mut points = hourly_points(3);
+        let hold = |point: &mut RestorePoint| {
+            point.kept_until_s = 3 * HOUR_S + HOLD_S;
+            point.lost_files = Some(500);
+        };
+        hold(&mut points[1]);
+        assert_eq!(recurrence_since_s(&points, 3 * HOUR_S), None);
+        assert_eq!(recurrence_since_s(&points, 4 * HOUR_S), Some(3600));
+        assert_eq!(recurrence_since_s(&points, 3 * HOUR_S + HOLD_S), None);
+
+        hold(&mut points[2]);
+        assert_eq!(recurrence_since_s(&points, 3 * HOUR_S), Some(3600));
+    }
+}

@@ -1,0 +1,171 @@
+//! Tests that the listed restore points keep their data, and that mass changes get a hold.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::support::{Mount, Random, Volume, World, cannot_run, run, wait_until};
+
+const FILES: u64 = 8;
+
+/// Smaller files would stay in the active pack after a collection.
+fn photo(number: u64) -> Vec<u8> {
+    Random::new(number).bytes(1_500_000)
+}
+
+/// Writes and deletes a directory, and returns the automatic restore point that has it.
+fn delete_photos(volume: &Volume<'_>, mount: &Mount<'_>) -> String {
+    fs::create_dir(mount.path("photos")).unwrap();
+    for number in 0..FILES {
+        fs::write(mount.path(&format!("photos/{number}")), photo(number)).unwrap();
+    }
+    volume.cairn(&["sync"]).ok();
+
+    let point = point_with(mount, &format!("photos/{}", FILES - 1), &photo(FILES - 1));
+    fs::remove_dir_all(mount.path("photos")).unwrap();
+    point
+}
+
+/// Waits for a restore point in which `path` has these bytes, and returns its name.
+fn point_with(mount: &Mount<'_>, path: &str, bytes: &[u8]) -> String {
+    let mut found = None;
+    wait_until("a point has the file", || {
+        let mut points =
+            fs::read_dir(mount.path(".restore-points")).into_iter().flatten().flatten();
+        let has_file = |point: &fs::DirEntry| {
+            fs::read(point.path().join(path)).is_ok_and(|data| data == bytes)
+        };
+        found = points.find(has_file);
+        found.is_some()
+    });
+    found.unwrap().file_name().into_string().unwrap()
+}
+
+#[track_caller]
+fn assert_restores(volume: &Volume<'_>, mount: &Mount<'_>, point: &str) {
+    volume.cairn(&["restore", "photos", "--at", point]).ok();
+    for number in 0..FILES {
+        assert!(fs::read(mount.path(&format!("photos/{number}"))).unwrap() == photo(number));
+    }
+}
+
+fn faketime_library() -> PathBuf {
+    let folders = fs::read_dir("/usr/lib").unwrap().flatten().map(|entry| entry.path());
+    let mut paths = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
+    paths.find(|path| path.exists()).unwrap_or_else(|| cannot_run("libfaketime is missing"))
+}
+
+#[test]
+fn point_keeps_its_data_while_the_machine_is_off() {
+    let library = faketime_library();
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    let point = delete_photos(&volume, &mount);
+    volume.cairn(&["gc", "--run"]).ok();
+    mount.umount().ok();
+
+    for days in ["+12d", "+14d", "+16d"] {
+        let mut gc = world.command(env!("CARGO_BIN_EXE_cairn"));
+        gc.args(["gc", "--run", "--volume", &volume.text()]).env("LD_PRELOAD", &library);
+        gc.envs([("FAKETIME", days), ("DONT_FAKE_MONOTONIC", "1"), ("NO_FAKE_STAT", "1")]);
+        run(gc, Duration::from_mins(2)).ok();
+    }
+    assert_restores(&volume, &volume.mount(), &point);
+}
+
+#[test]
+fn replacing_a_backend_moves_the_data_of_the_points() {
+    let world = World::mountable();
+    let volume = world.volume(&["old"], "min=2,target=2");
+    let mount = volume.mount();
+    let point = delete_photos(&volume, &mount);
+    volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+
+    let loss = volume.cairn(&["--json", "simulate-loss", "old"]).json();
+    assert_eq!(loss["lost_versions"], FILES, "{loss}");
+    volume.cairn(&["backend", "remove", "old"]).fails(5, &["restore point", "--force"]);
+
+    volume.cairn(&["backend", "replace", "old", &world.backend_url("new"), "--wait"]).ok();
+    fs::remove_dir_all(world.path("old")).unwrap();
+    assert_restores(&volume, &mount, &point);
+}
+
+#[test]
+fn data_of_points_stays_local_while_its_disk_is_away() {
+    let world = World::mountable();
+    let url = format!("{}&removable=1", world.backend_url("usb"));
+    let volume = world.volume_on(&[url], "min=2,target=2");
+    let mount = volume.mount();
+    let point = delete_photos(&volume, &mount);
+    volume.cairn(&["backend", "eject", "usb"]).ok();
+    fs::rename(world.path("usb"), world.path("drawer")).unwrap();
+
+    volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+    assert_restores(&volume, &mount, &point);
+}
+
+#[test]
+fn restore_skips_and_names_what_it_cannot_reach() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    let mount = volume.mount();
+    let point = delete_photos(&volume, &mount);
+    fs::create_dir(mount.path("photos")).unwrap();
+    fs::write(mount.path("photos/0"), "newer").unwrap();
+    volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+
+    fs::rename(world.path("usb"), world.path("drawer")).unwrap();
+    volume.cairn(&["restore", "photos", "--at", &point]).fails(6, &["usb", "/photos/0"]);
+    assert_eq!(fs::read(mount.path("photos/0")).unwrap(), b"newer");
+    assert_eq!(fs::read_dir(mount.path("photos")).unwrap().count(), 1);
+
+    fs::rename(world.path("drawer"), world.path("usb")).unwrap();
+    volume.cairn(&["backend", "recover", "usb"]).ok();
+    assert_restores(&volume, &mount, &point);
+}
+
+#[test]
+fn damage_that_is_spread_over_several_mounts_gets_a_hold() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
+    let mut mount = volume.mount();
+    for number in 0..100 {
+        fs::write(mount.path(&number.to_string()), number.to_string()).unwrap();
+    }
+    point_with(&mount, "99", b"99");
+
+    for round in 0..3 {
+        assert_eq!(volume.status()["safety"]["holds"], serde_json::Value::Null);
+        for number in round * 10..(round + 1) * 10 {
+            fs::write(mount.path(&number.to_string()), format!("encrypted {number}")).unwrap();
+        }
+        mount.umount().ok();
+        mount = volume.mount();
+    }
+
+    wait_until("the point is held", || volume.status()["safety"]["holds"][0]["lost_files"] == 30);
+    wait_until("the state is ok", || volume.status()["state"] == "ok");
+    let point = volume.status()["safety"]["holds"][0]["name"].as_str().unwrap().to_owned();
+    assert!(volume.cairn(&["status"]).ok().stdout.contains(&point));
+    volume.cairn(&["restore", "/", "--at", &point]).ok();
+    assert_eq!(fs::read(mount.path("0")).unwrap(), b"0");
+}
+
+#[test]
+fn build_directory_does_not_pile_up_holds() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1");
+    let mount = volume.mount();
+    let holds = || volume.status()["safety"]["holds"].as_array().map_or(0, Vec::len);
+
+    for build in 0..5 {
+        for number in 0..40 {
+            fs::write(mount.path(&number.to_string()), format!("{build} {number}")).unwrap();
+        }
+        point_with(&mount, "39", format!("{build} 39").as_bytes());
+        // This judges the points before it lets any expire.
+        volume.cairn(&["gc", "--run"]).ok();
+    }
+    assert!((1..=2).contains(&holds()), "{} holds", holds());
+}
