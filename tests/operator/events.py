@@ -7,6 +7,7 @@ import time
 
 import oracle
 import programs
+from history import SavedStates, WholeClaims
 from machine import Machine
 from stores import ENCODING_KINDS, KINDS, Store
 from system import fill, require, run, wait_until
@@ -22,7 +23,8 @@ def draw_config(generator, work):
     return {
         "cache": cache, "backends": backends, "sites": sites, "policy": ",".join(rules),
         "encrypt": generator.random() < 0.35, "compress": generator.random() < 0.25,
-        "restore_points": generator.choice([0, 2, 300]), "identity": str(work / "identity.txt"),
+        "restore_points": generator.choice([0, 2, 2, 300, 300]), "identity": str(work / "identity.txt"),
+        "complete": generator.random() < 0.6, "calendar": str(work / "date") if generator.random() < 0.5 else None,
     }
 
 
@@ -37,9 +39,17 @@ class Site:
         self.stores = []
         # For each fault that lasts, the function that ends it.
         self.faults = {}
+        # The backends whose upload limit is to be removed.
+        self.unlimited = []
         # What each backup must contain, by its id.
         self.backups = {}
+        self.claims = WholeClaims()
+        self.saved = SavedStates(self.machine.mountpoint)
         self.drills = 0
+        self.lone_drills = 0
+        # The newest restore point after a recovery, whose data may not have left the lost machine.
+        self.point_of_lost_machine = None
+        self.has_destroyed_data = False
         self.started = time.monotonic()
 
     def note(self, text):
@@ -48,8 +58,10 @@ class Site:
     def new_store(self):
         number = len(self.stores)
         settings = ("&encrypt=1" * self.config["encrypt"] + "&compress=zstd" * self.config["compress"]
-                    + f"&site=site{number}" * self.config["sites"])
+                    + f"&site=site{number}" * self.config["sites"] + "&complete=1" * self.config["complete"])
         kinds = ENCODING_KINDS if self.config["encrypt"] or self.config["compress"] else KINDS
+        # MinIO refuses requests with another date than its own.
+        kinds = [kind for kind in kinds if kind != "s3" or not self.config["calendar"]]
         store = Store(number, self.random.choice(kinds), settings, str(self.disks))
         store.create()
         self.stores.append(store)
@@ -75,7 +87,13 @@ class Site:
             program.create(seed)
         wait_until(lambda: self.copy_in(seed), lambda: "the first files cannot be written")
         self.machine.await_ok()
+        self.sample_floors()
+        self.claims.observe(self.machine.status())
         self.writers.start()
+
+    def sample_floors(self):
+        floors = self.writers.floors()
+        self.claims.sample(floors, self.machine.calendar.now())
 
     def copy_in(self, source):
         try:
@@ -85,20 +103,65 @@ class Site:
         return self.machine.try_cairn("sync").returncode == 0
 
     def step(self, is_last):
-        self.writers.advance(self.random.uniform(4, 24))
+        self.writers.advance(self.random.uniform(4, 24), self.sample_floors)
         weights, events = zip(*(pair for pair in EVENTS if self.is_possible(pair[1])), strict=True)
         event = self.random.choices(events, weights)[0]
         self.note(event.__name__)
         drills = self.drills
         event(self)
         floors = self.writers.floors()
+        status = self.machine.status()
         # `end` follows the last event with a recovery of its own.
-        if not is_last and self.drills == drills and self.machine.status()["state"] == "ok":
+        if not is_last and self.drills == drills and status["state"] == "ok":
             self.drill(floors)
+        if is_last or self.faults or self.random.random() < 0.3:
+            self.drill_alone()
+        self.check_saved_states(count=1)
+
+    def drill_alone(self):
+        """A backend that was once whole restores one moment, however far it has fallen behind."""
+        members = self.members()
+        self.claims.observe(self.machine.status())
+        claimed = [store for store in members if store.name in self.claims.moments]
+        if claimed:
+            store = self.random.choice([one for one in claimed if self.is_impeded(one)] or claimed)
+            self.note(f"drill from {store.name} alone")
+            oracle.drill_alone(self, self.claims.floors_of(store.name), store)
+            self.lone_drills += 1
+
+    def is_impeded(self, store):
+        return not self.faults.keys().isdisjoint([store.name, store.disk, ("lag", store.name)])
+
+    def may_be_unreadable(self, state):
+        """A cache keeps the versions of automatic points only while it has room."""
+        return bool(self.faults) or (self.config["cache"] and not state.is_pinned)
+
+    def check_saved_states(self, count):
+        """What is listed has the bytes that it had. Reading is too slow while a line is limited."""
+        if "line" in self.faults or (self.config["cache"] and self.faults):
+            return
+        listed = self.saved.listed()
+        paths = self.random.sample(listed, min(count, len(listed)))
+        newest = self.saved.newest_point()
+        if newest and newest != self.point_of_lost_machine:
+            paths.append(f".restore-points/{newest}")
+        with self.writers.paused():
+            for path in dict.fromkeys(paths):
+                self.saved.check(path, self.may_be_unreadable)
+        if not self.has_destroyed_data and not self.config["cache"]:
+            self.check_versions(f"data/model/overwritten{self.random.randrange(programs.Model.SLOTS)}")
+
+    def check_versions(self, path):
+        """A version whose record has expired can still be read for a while, but no longer restored."""
+        versions = json.loads(self.machine.cairn("--json", "versions", path))["versions"]
+        lost = [one["at"]["name"] for one in versions if one["kind"] == "file" and not one["restorable"]]
+        require(not lost, f"{lost} are listed, but cannot restore {path}")
 
     def is_possible(self, event):
         needs = {Site.prune: self.backups, Site.rotate: self.config["encrypt"], Site.end_faults: self.faults,
-                 Site.slow_line: any(store.has_server for store in self.stores), Site.replace: not self.faults, Site.drain: not self.faults}
+                 Site.slow_line: any(store.has_server for store in self.stores), Site.replace: not self.faults, Site.drain: not self.faults,
+                 Site.days_mounted: self.config["calendar"], Site.days_switched_off: self.config["calendar"],
+                 Site.hold: self.config["restore_points"] and not self.faults, Site.snapshot: not self.faults}
         return needs.get(event, True)
 
     def end(self):
@@ -109,11 +172,13 @@ class Site:
         wait_until(lambda: all(now > before for now, before in zip(self.writers.steps, steps, strict=True)),
                    lambda: f"a program cannot write: steps {list(self.writers.steps)}, before {steps}")
         self.drill(self.settle())
+        self.check_saved_states(count=len(self.saved.states))
         self.writers.kill()
         self.restore_backups()
         self.machine.cairn("umount", "--force", self.machine.mountpoint)
         self.machine.cairn("fsck")
-        self.note(f"passed: {self.drills} recoveries, {len(self.backups)} backups, {sum(self.writers.steps)} steps of the programs")
+        self.note(f"passed: {self.drills} recoveries, {self.lone_drills} from one backend, {self.saved.checks} saved states, "
+                  f"{len(self.backups)} backups, {sum(self.writers.steps)} steps of the programs")
 
     def drill(self, floors):
         first = self.random.choice(self.members() or self.stores[-1:])
@@ -129,6 +194,8 @@ class Site:
         wait_until(lambda: all(self.writers.resting), lambda: f"a program hangs: {list(self.writers.resting)}")
         floors = self.writers.floors()
         self.machine.await_ok()
+        self.saved.note_ok()
+        self.claims.observe(self.machine.status())
         return floors
 
     def command(self, *words):
@@ -156,6 +223,7 @@ class Site:
         self.machine.await_ok()
         programs.check(self.machine.data, self.writers.promises(floors))
         self.writers.reset(floors)
+        self.claims.limit(floors)
         self.writers.start()
 
     def crash(self, before_kill=lambda: None):
@@ -180,18 +248,82 @@ class Site:
     def gc(self):
         self.command("gc", "--run", "--no-grace")
 
+    def gc_with_grace(self):
+        """On a line that the programs saturate, the compaction of packs would outlast the test's patience."""
+        if "line" not in self.faults:
+            self.command("gc", "--run")
+
+    def hold(self):
+        name = self.saved.newest_point()
+        if name and name != self.point_of_lost_machine:
+            state = self.saved.check(f".restore-points/{name}", self.may_be_unreadable)
+            is_sound = not any(isinstance(digest, OSError) for digest in state.files.values())
+            if is_sound and not self.config["cache"]:
+                self.machine.cairn("snapshot", "hold", name)
+                state.is_pinned = True
+
+    def snapshot(self):
+        name = f"saved-{self.saved.checks}"
+        if self.command("snapshot", "create", name).returncode == 0:
+            self.saved.check(f".snapshots/{name}", lambda _: False).is_pinned = True
+
+    def pass_days(self):
+        days = self.random.choice([1, 3, 12, 40])
+        self.note(f"  {days} days")
+        self.machine.calendar.advance(days)
+
+    def days_mounted(self):
+        self.gc_with_grace()
+        self.pass_days()
+        self.writers.advance(20, self.sample_floors)
+        self.gc_with_grace()
+        self.check_saved_states(count=4)
+
+    def days_switched_off(self):
+        self.gc_with_grace()
+        self.crash()
+        self.pass_days()
+        self.restart(self.writers.floors())
+        self.gc_with_grace()
+        self.check_saved_states(count=4)
+
+    def lag(self):
+        """Limits the uploads to one backend, which then gets metadata long before data."""
+        store = self.random.choice(self.members())
+        if self.faults.keys().isdisjoint([store.name, store.disk, ("lag", store.name), self.machine.disk]):
+            self.note(f"  of {store.name}")
+            if self.command("backend", "set", store.name, "bandwidth=150KiB").returncode == 0:
+                self.faults["lag", store.name] = lambda: self.unlimited.append(store)
+                self.writers.advance(40, self.sample_floors)
+
+    def end_limits(self):
+        """Needs a mounted volume, unlike the end of the other faults."""
+        known = {one["id"] for one in self.machine.status()["backends"]} if self.unlimited else set()
+        while self.unlimited:
+            name = self.unlimited.pop().name
+            if name in known:
+                wait_until(lambda name=name: self.command("backend", "set", name, "bandwidth=").returncode == 0,
+                           lambda: "the limit of a backend cannot be removed")
+
     def rotate(self):
         self.command("key", "rotate")
 
     def replace(self):
         if not self.machine.status()["moves"]:
+            self.forget_claims_of_shares()
             self.command("backend", "replace", self.random.choice(self.members()).name, self.new_store().url())
 
     def drain(self):
         if not self.machine.status()["moves"]:
+            self.forget_claims_of_shares()
             old = self.random.choice(self.members())
             if self.command("backend", "add", self.new_store().url()).returncode == 0:
                 self.command("backend", "drain", old.name)
+
+    def forget_claims_of_shares(self):
+        """One more backend leaves each of the others with a share, unless they are complete."""
+        if not self.config["complete"]:
+            self.claims.forget()
 
     def outage(self):
         store = self.random.choice(self.stores)
@@ -216,9 +348,13 @@ class Site:
             fill(disk)
             self.faults[disk] = lambda: (disk / "filler").unlink(missing_ok=True)
 
-    def end_faults(self):
+    def end_outages(self):
         while self.faults:
             self.faults.popitem()[1]()
+
+    def end_faults(self):
+        self.end_outages()
+        self.end_limits()
 
     def flipped_bit(self):
         """Damages a backend while every file has another copy. `pin verify` stands in for the monthly scrub."""
@@ -232,6 +368,9 @@ class Site:
         for path in damaged:
             self.note(f"  {path.relative_to(self.disks)}")
             self.flip(path)
+        self.saved.excuse_single_copies()
+        self.has_destroyed_data = True
+        self.claims.forget()
         self.command("pin", "verify", "/", "--wait")
         self.drill(self.settle())
         self.writers.is_paused.value = False
@@ -275,17 +414,22 @@ class Site:
         self.writers.advance(self.random.uniform(0, 12))
         members = self.members()
         self.crash()
-        self.end_faults()
+        self.end_outages()
         self.machine.detach_disk()
         self.machine.new_disk()
         first = self.random.choice(members or self.stores[-1:])
         self.note(f"  recover from {first.name}")
-        self.machine.recover(first, self.stores[:first.number])
+        self.machine.recover(first, self.stores[:first.number], may_mix=floors is not None)
+        self.saved.forget_unreplicated()
+        self.has_destroyed_data = True
         self.restart(floors or self.writers.floors())
+        self.point_of_lost_machine = self.saved.newest_point()
 
 
 EVENTS = [
     (3, Site.backup), (3, Site.prune), (3, Site.gc), (2, Site.rotate), (1, Site.replace), (1, Site.drain),
     (2, Site.outage), (3, Site.slow_line), (1, Site.full_disk), (1, Site.end_faults), (2, Site.flipped_bit),
     (2, Site.kill), (2, Site.power_cut), (1, Site.damaged_staging), (3, Site.lost_machine),
+    (4, Site.lag), (2, Site.gc_with_grace), (2, Site.hold), (1, Site.snapshot), (3, Site.days_mounted),
+    (3, Site.days_switched_off),
 ]

@@ -7,6 +7,7 @@ import signal
 import struct
 import time
 
+from calendar_days import Calendar
 from system import attempt, require, run, wait_until
 
 EXT4_IOC_SHUTDOWN = 0x8004587D
@@ -20,6 +21,7 @@ class Machine:
     def __init__(self, cairn, home, config):
         self.binary = cairn
         self.config = config
+        self.calendar = Calendar(config["calendar"])
         self.image = home / "disk.img"
         self.disk = home / "disk"
         self.volume = self.disk / "volume"
@@ -29,12 +31,12 @@ class Machine:
             directory.mkdir(parents=True)
 
     def try_cairn(self, *words):
-        done = attempt(self.binary, *words, "--volume", self.volume)
+        done = attempt(*self.calendar.prefix(), self.binary, *words, "--volume", self.volume)
         require("panicked" not in done.stderr, done.stderr)
         return done
 
     def cairn(self, *words):
-        return run(self.binary, *words, "--volume", self.volume)
+        return run(*self.calendar.prefix(), self.binary, *words, "--volume", self.volume)
 
     def status(self):
         return json.loads(self.cairn("--json", "status"))
@@ -74,10 +76,10 @@ class Machine:
         self.cairn("init", "--policy", self.config["policy"], *self.role(), *(f"--backend={one.url()}" for one in stores))
         self.cairn("config", "set", *SETTINGS, f"restore_points.interval_s={self.config['restore_points']}")
 
-    def recover(self, store, earlier=()):
+    def recover(self, store, earlier=(), options=(), may_mix=False):
         """Unless the state was ok, a new backend may have no checkpoint yet. Then the last of `earlier` is supplied."""
         identity = ["--identity", self.config["identity"]] if self.config["encrypt"] else []
-        words = ["recover", "--from", store.url(), *identity, *self.role()]
+        words = ["recover", "--from", store.url(), *identity, *self.role(), *options]
         done = self.try_cairn(*words)
         if done.returncode != 0 and "the server aborted its listing" in done.stderr:
             # The refusal is right, and a restart repairs the server.
@@ -85,8 +87,8 @@ class Machine:
             store.connect()
             done = self.try_cairn(*words)
         if "no volume has written its metadata" in done.stderr and len(earlier) >= self.config["backends"]:
-            self.recover(earlier[-1], earlier[:-1])
-        else:
+            self.recover(earlier[-1], earlier[:-1], options, may_mix)
+        elif not (may_mix and done.returncode == 6 and "mixes moments" in done.stderr):
             require(done.returncode == 0, f"`cairn recover` from {store.name} exited with {done.returncode}: {done.stderr}")
 
     def mount(self):

@@ -15,30 +15,40 @@ from system import Violation, attempt, isolated, run
 
 def drill(site, floors, first, others_late):
     """Copies the backends at one moment, and checks a recovery from them."""
+    late = ", the others late" if others_late else ""
+    task = {"first": first.name, "late": others_late, "alone": False}
+    recover_elsewhere(site, site.stores, floors, task, f"the state was ok, but a recovery from {first.name}{late} fails")
+
+
+def drill_alone(site, floors, store):
+    """Copies one backend that was whole, and checks that it recovers to one moment by itself."""
+    task = {"first": store.name, "late": False, "alone": True}
+    recover_elsewhere(site, [store], floors, task, f"{store.name} was whole, but a recovery from it alone fails")
+
+
+def recover_elsewhere(site, stores, floors, task, failure):
     copy = site.work / "drill"
-    copy.mkdir()
+    (copy / "disks").mkdir(parents=True)
     daemon = site.machine.pid()
     os.kill(daemon, signal.SIGSTOP)
     try:
         await_stopped(daemon)
-        for store in site.stores:
+        for store in stores:
             store.freeze(True)
             if store.server:
                 await_stopped(store.server.pid)
-        run("rsync", "-a", "--exclude=/*/filler", f"{site.disks}/", copy / "disks")
+        run("rsync", "-a", "--exclude=/*/filler", *(store.disk for store in stores), copy / "disks")
         promises = site.writers.promises(floors)
     finally:
-        for store in site.stores:
+        for store in stores:
             store.freeze(False)
         os.kill(daemon, signal.SIGCONT)
-    stores = [dataclasses.asdict(store) for store in site.stores]
-    task = {"config": site.config, "stores": stores, "first": first.name, "late": others_late, "promises": promises}
+    task = {**task, "config": site.config, "stores": list(map(dataclasses.asdict, stores)), "promises": promises}
     (copy / "task.json").write_text(json.dumps(task))
     with site.writers.paused():
         done = attempt(*isolated(site.machine.binary, "--drill", copy))
     if done.returncode != 0:
-        late = ", the others late" if others_late else ""
-        raise Violation(f"the state was ok, but a recovery from {first.name}{late} fails: {done.stdout}{done.stderr}")
+        raise Violation(f"{failure}: {done.stdout}{done.stderr}")
     shutil.rmtree(copy)
 
 
@@ -70,8 +80,22 @@ def recover_copy(cairn, copy):
         elif store.data.exists():
             store.disconnect()
     machine = Machine(cairn, copy, task["config"])
-    machine.recover(first)
+    if task["alone"]:
+        check_alone(machine, first, task["promises"])
+        return
+    machine.recover(first, may_mix=task["late"] or "on_degraded=queue" in task["config"]["policy"])
     for store in late:
         store.connect()
     machine.mount()
     programs.check(machine.data, task["promises"])
+
+
+def check_alone(machine, store, promises):
+    # Release 95125673 has only the newest state to offer.
+    has_option = "--whole" in run(machine.binary, "recover", "--help")
+    machine.recover(store, options=["--whole"] * has_option)
+    machine.cairn("mount", machine.mountpoint, "--read-only")
+    # SQLite writes while it checks a database.
+    copy = machine.mountpoint.with_name("copy")
+    run("cp", "-a", machine.data, copy)
+    programs.check(copy, promises)

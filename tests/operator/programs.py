@@ -90,6 +90,9 @@ class Repository:
             # git does not sync the rename of a reference.
             sync_directory(data / self.name / ".git/refs/heads")
             acknowledged[0] = commits
+            if commits % 4 == 0:
+                # This deletes old files once a new one has their data.
+                self.git(data, "repack", "-adq")
             yield 0.5
 
     def check(self, data, floor, _generation):
@@ -278,12 +281,13 @@ class Writers:
         yield
         self.is_paused.value = before
 
-    def advance(self, steps):
+    def advance(self, steps, observe=lambda: None):
         """Lets the programs make some more steps, unless a fault holds them up."""
         goal = sum(self.steps) + steps
         deadline = time.monotonic() + 3
         while sum(self.steps) < goal and time.monotonic() < deadline:
             time.sleep(0.05)
+            observe()
 
     def stop(self):
         """Stops the programs where they are. Their files stay open."""

@@ -5,6 +5,9 @@ Each seed draws a configuration, and then events, while git, SQLite and a model 
 Whenever the state is `ok`, a recovery from a copy of the backends must have every acknowledged
 byte and pass the programs' own checks. Every listed backup must restore.
 
+In every state, a backend that was once whole must recover alone to one moment, no older than the
+status has claimed, and the listed restore points and snapshots must give the bytes that they had.
+
 The seed fixes the configuration, but the timing of the programs and of Cairn varies."""
 
 import argparse
