@@ -52,8 +52,9 @@ echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/99install-test
 rm -f /var/lib/man-db/auto-update
 useradd --create-home newcomer
 printf 'Defaults !fqdn\nnewcomer ALL=(ALL) NOPASSWD: ALL\n' >/etc/sudoers.d/newcomer
-# Cairn counts an overlay as a disk of its own, and a tmpfs as none.
+# Cairn counts a tmpfs as no disk. It counts an overlay as a disk of its own if it cannot find the upper
+# directory, whose path is therefore relative.
 for disk in disk-b disk-c; do
     install -d -o newcomer "/mnt/$disk" "$scratch/$disk"{,.work}
-    mount -t overlay overlay -o "lowerdir=/mnt/$disk,upperdir=$scratch/$disk,workdir=$scratch/$disk.work" "/mnt/$disk"
+    (cd "$scratch" && mount -t overlay overlay -o "lowerdir=/mnt/$disk,upperdir=$disk,workdir=$disk.work" "/mnt/$disk")
 done
