@@ -3,7 +3,7 @@
 use crate::metadata::error::Result;
 use crate::types::{BackendId, Cid};
 
-/// What the layers above know about the locations.
+/// The reachability of the locations, which the layers above supply.
 pub(crate) trait Sources: Send + Sync {
     fn is_reachable(&self, backend: &BackendId) -> bool;
 

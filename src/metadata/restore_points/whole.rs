@@ -1,6 +1,6 @@
 //! The rows behind each backend's whole point: its marks, its goal, and the contents that it lacks.
 //!
-//! `replication::whole` decides when they change.
+//! `replication::history_data::whole` decides when they change.
 
 use std::sync::Arc;
 

@@ -423,7 +423,7 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Keeps the goal within its budget while the backend receives the queued contents or is away,
+    /// Keeps the goal within its budget while the backend receives the queued contents or is offline,
     /// and reports a backend that has no room for them.
     fn wait(&mut self, goal: &RestorePoint, is_ready: bool) -> Result<()> {
         let id = &self.place.id;

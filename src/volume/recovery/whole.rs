@@ -13,14 +13,14 @@ use crate::runtime::{Clock, SystemClock};
 use crate::types::{BackendId, Timestamp};
 use crate::volume::workers::restore_points::mass_change::excuse_losses;
 
-/// Which state the user wants.
+/// The state that the user has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
     Newest,
     Whole,
 }
 
-/// What the recovery had to do to the newest state.
+/// The rollbacks and unreadable files of the newest state.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Gaps {
     pub has_undone_changes: bool,

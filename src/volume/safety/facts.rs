@@ -1,4 +1,4 @@
-//! What the verdict on a volume's safety depends on, as plain values.
+//! The inputs of the verdict on a volume's safety, as plain values.
 
 use crate::protocol::operations::status::safety::Following;
 use crate::types::{BackendId, Timestamp};
@@ -28,7 +28,7 @@ pub(super) struct SafetyFacts {
     pub journal_error: Option<String>,
     /// Some syncs were acknowledged from the local disk alone, and no checkpoint has them yet.
     pub has_local_syncs: bool,
-    /// Some removable disk is away, and not overdue.
+    /// Some removable disk is unplugged, and not overdue.
     pub awaits_a_disk: bool,
     pub is_block_check_pending: bool,
     pub conflicts: u64,

@@ -97,7 +97,7 @@ pub(crate) fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> 
     }
 }
 
-/// What the counts depend on.
+/// The counters that change whenever the counts of lost files may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TreeState {
     requests: u64,
