@@ -21,6 +21,7 @@ use super::segments::open_files::OpenSegments;
 use super::segments::pack::PackWriter;
 use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
+use super::used_bytes::UsedBytes;
 use crate::runtime::{SpaceReserve, buffers, descriptor_share};
 use crate::telemetry;
 use crate::types::{Block, Checksum, Cid, Ino, SegmentId, cid};
@@ -81,7 +82,7 @@ pub struct LocalStore {
     /// Segments whose staging file may still be sealed, each with a weak handle to that file.
     pub(super) sealing: Mutex<Vec<(SegmentId, Weak<dyn DiskFile>)>>,
     pub(super) retired: Arc<RetiredFiles>,
-    pub(super) used: Mutex<Option<u64>>,
+    pub(super) used: UsedBytes,
     pub(super) budget: Option<Budget>,
     /// Bytes that may be written before free space is queried again.
     space_credit: AtomicU64,
@@ -158,7 +159,7 @@ impl LocalStore {
             commits: Default::default(),
             sealing: Mutex::default(),
             retired: Arc::default(),
-            used: Mutex::default(),
+            used: UsedBytes::default(),
             budget,
             space_credit: AtomicU64::new(0),
         })
@@ -592,20 +593,8 @@ impl LocalStore {
     }
 
     pub(super) fn note_used(&self, more: u64) {
-        let Some(used) = self.used.lock().as_mut().map(|used| {
-            *used = used.saturating_add(more);
-            *used
-        }) else {
-            return;
-        };
-        if let Some(budget) = &self.budget {
+        if let Some((used, budget)) = self.used.add(more).zip(self.budget.as_ref()) {
             budget.note_usage(used);
-        }
-    }
-
-    pub(super) fn note_freed(&self, less: u64) {
-        if let Some(used) = self.used.lock().as_mut() {
-            *used = used.saturating_sub(less);
         }
     }
 

@@ -26,6 +26,7 @@ mod segments;
 #[cfg(test)]
 pub(crate) mod sim;
 mod staging;
+mod used_bytes;
 mod verify;
 
 pub use self::cache::admission::Kept;

@@ -72,22 +72,34 @@ impl LocalStore {
     pub fn usage(&self) -> Result<StoreUsage> {
         let root = self.layout.root();
         let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
-        let known = *self.used.lock();
-        let used_bytes = if let Some(used) = known {
-            used
-        } else {
+        Ok(StoreUsage {
+            used_bytes: self.used()?,
+            capacity_bytes: space.capacity,
+            available_bytes: space.available.saturating_sub(super::local::RESERVE_BYTES),
+        })
+    }
+
+    /// Returns the total size of all segments.
+    pub(super) fn used(&self) -> Result<u64> {
+        self.used.total().map_or_else(|| self.count_used(), Ok)
+    }
+
+    /// Recomputes disk usage from the segment files, because the running total is approximate.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn recount(&self) -> Result<()> {
+        self.count_used().map(drop)
+    }
+
+    fn count_used(&self) -> Result<u64> {
+        self.used.recount(|| {
             let mut used = 0;
             self.for_each_segment(&mut |id| {
                 used += self.allocated(id)?;
                 Ok(())
             })?;
-            *self.used.lock() = Some(used);
-            used
-        };
-        Ok(StoreUsage {
-            used_bytes,
-            capacity_bytes: space.capacity,
-            available_bytes: space.available.saturating_sub(super::local::RESERVE_BYTES),
+            Ok(used)
         })
     }
 

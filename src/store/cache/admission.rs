@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use super::budget::{Budget, free_share};
 use crate::store::error::{Result, StoreError};
 use crate::store::local::{LocalStore, PackTicket};
+use crate::store::used_bytes::Reservation;
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
 
@@ -63,11 +64,11 @@ impl LocalStore {
         let len = block.data.len() as u64;
         // Interior nodes are few, and no part of a file can be located without them, so they may
         // exceed the budget by an eighth and never wait for eviction.
-        let fits = match block.cid.codec() {
-            cid::DAG_PB => self.used()?.saturating_add(len) <= budget.bytes() + budget.bytes() / 8,
+        let reservation = match block.cid.codec() {
+            cid::DAG_PB => self.reserve(len, budget.bytes() + budget.bytes() / 8)?,
             _ => self.wait_for_space(budget, len)?,
         };
-        if !fits || matches!(self.admit(len, 0), Err(StoreError::NoSpace)) {
+        if reservation.is_none() || matches!(self.admit(len, 0), Err(StoreError::NoSpace)) {
             telemetry::metrics().store_cache_passed.inc();
             return Ok(Kept::PassedBy);
         }
@@ -75,6 +76,7 @@ impl LocalStore {
             let recent = self.gate.read();
             self.put(&recent, &[block], false)?
         };
+        drop(reservation);
         if budget.add_unsynced(len) {
             self.sync(ticket)?;
         }
@@ -82,15 +84,19 @@ impl LocalStore {
         Ok(Kept::Cached)
     }
 
-    /// Returns whether `len` bytes fit in the budget, waiting briefly for eviction if needed.
-    fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<bool> {
+    fn reserve(&self, len: u64, limit: u64) -> Result<Option<Reservation<'_>>> {
+        // The first call counts the segments.
+        self.used()?;
+        Ok(self.used.reserve(len, limit))
+    }
+
+    /// Reserves `len` bytes of the budget, waiting briefly for eviction if needed.
+    fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<Option<Reservation<'_>>> {
         let start = Instant::now();
         loop {
-            if self.used()?.saturating_add(len) <= budget.bytes() {
-                return Ok(true);
-            }
-            if !budget.wait_for_eviction(start) {
-                return Ok(false);
+            let reservation = self.reserve(len, budget.bytes())?;
+            if reservation.is_some() || !budget.wait_for_eviction(len, start) {
+                return Ok(reservation);
             }
         }
     }
@@ -179,21 +185,6 @@ impl LocalStore {
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
         Ok(Some((location.segment.0 >> 1).max(read.unwrap_or(0))))
     }
-
-    /// Returns the total size of all segments, as counted by [`LocalStore::usage`].
-    pub(super) fn used(&self) -> Result<u64> {
-        let known = *self.used.lock();
-        known.map_or_else(|| self.usage().map(|usage| usage.used_bytes), Ok)
-    }
-
-    /// Recomputes disk usage from the segment files, because the running total is approximate.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn recount(&self) -> Result<()> {
-        *self.used.lock() = None;
-        self.usage().map(drop)
-    }
 }
 
 #[cfg(test)]
@@ -250,6 +241,33 @@ mod tests {
         }
         assert_eq!(store.keep(&block(50, 1 << 20)).unwrap(), Kept::Cached);
         assert!(store.get(&block(99, 1 << 20).cid).unwrap().is_some());
+    }
+
+    #[test]
+    fn parallel_downloads_stay_within_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path(), &Arc::default(), 16 << 20);
+        store.looked(true);
+        let blocks: Vec<Block> = (0..40).map(|n| block(n, 1 << 20)).collect();
+
+        // Each download finds room or gives up before the first one is stored.
+        let gate = store.gate.write();
+        let cached = std::thread::scope(|scope| {
+            let store = &store;
+            let keep = |block| scope.spawn(move || store.keep(block).unwrap());
+            let downloads: Vec<_> = blocks.iter().map(keep).collect();
+            let start = Instant::now();
+            while downloads.iter().filter(|download| download.is_finished()).count() < 24 {
+                if start.elapsed() >= Duration::from_mins(1) {
+                    break;
+                }
+                std::thread::yield_now();
+            }
+            drop(gate);
+            let kept = downloads.into_iter().map(|download| download.join().unwrap());
+            kept.filter(|kept| *kept == Kept::Cached).count()
+        });
+        assert_eq!(cached, 16);
     }
 
     #[test]

@@ -32,6 +32,8 @@ struct Eviction {
     requested: bool,
     has_waiting_writer: bool,
     passes: u64,
+    /// The size of the downloads that are waiting for space.
+    waiting_bytes: u64,
 }
 
 /// Last read times by root CID, in two generations. The older one is dropped when the newer one
@@ -122,9 +124,9 @@ impl Budget {
         }
     }
 
-    /// Requests eviction and waits for one pass. Returns false without waiting if the evictor is
-    /// stuck or [`SPACE_TIMEOUT`] has passed since `start`.
-    pub fn wait_for_eviction(&self, start: Instant) -> bool {
+    /// Requests room for `len` bytes and waits for one pass. Returns false without waiting if the
+    /// evictor is stuck or [`SPACE_TIMEOUT`] has passed since `start`.
+    pub fn wait_for_eviction(&self, len: u64, start: Instant) -> bool {
         let mut eviction = self.eviction.lock();
         eviction.requested = true;
         self.eviction_needed.notify_all();
@@ -132,15 +134,22 @@ impl Budget {
         if eviction.stuck || left.is_zero() {
             return false;
         }
+
+        eviction.waiting_bytes += len;
         self.eviction_done.wait_for(&mut eviction, left);
+        eviction.waiting_bytes -= len;
         true
     }
 
-    /// Returns the bytes to evict when `used` bytes are in use.
+    /// Returns the bytes to evict when `used` bytes are in use. One pass makes room for all waiting
+    /// downloads, up to half of the cache.
     pub fn excess(&self, used: u64) -> u64 {
-        let requested = self.eviction.lock().requested;
-        let needed = used > self.high_watermark() || requested;
-        if needed { used.saturating_sub(self.low_watermark()) } else { 0 }
+        let eviction = self.eviction.lock();
+        if used <= self.high_watermark() && !eviction.requested {
+            return 0;
+        }
+        let waiting = eviction.waiting_bytes.min(self.bytes() / 2);
+        used.saturating_sub(self.low_watermark().min(self.bytes().saturating_sub(waiting)))
     }
 
     /// Blocks the evictor until it is needed, for at most `timeout`.
@@ -154,7 +163,9 @@ impl Budget {
     /// Ends an eviction pass and wakes the writers. `stuck` means that it found nothing to evict.
     pub fn finish_eviction(&self, stuck: bool) {
         let mut eviction = self.eviction.lock();
-        *eviction = Eviction { stuck, passes: eviction.passes + 1, ..Eviction::default() };
+        let passes = eviction.passes + 1;
+        *eviction =
+            Eviction { stuck, passes, requested: false, has_waiting_writer: false, ..*eviction };
         self.eviction_done.notify_all();
     }
 

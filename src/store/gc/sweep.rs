@@ -234,7 +234,7 @@ impl Collection<'_> {
             let rest: HashSet<_> = files.difference(&unused).copied().collect();
             super::compact::compact(store, &rest, &busy, &segment_usage, live, &mut report)?;
         }
-        store.note_freed(report.bytes_freed);
+        store.used.subtract(report.bytes_freed);
         Ok(report)
     }
 

@@ -262,7 +262,9 @@ impl PackWriter {
         let middle = pack.len + buf.len() as u64;
         let end = middle + rest.len() as u64;
         if end > pack.reserved {
-            let step = RESERVE_STEP.min(self.pack_bytes).max(end - pack.len);
+            // Space beyond the pack's limit would stay allocated until its sync, and overfill a cache.
+            let left = self.pack_bytes.saturating_sub(pack.len);
+            let step = RESERVE_STEP.min(left).max(end - pack.len);
             // Preallocation is only an optimization. If the disk is full, the write reports it.
             match pack.file.reserve(pack.len, step) {
                 Ok(()) => pack.reserved = pack.len + step,

@@ -1,0 +1,97 @@
+//! The running total of the space that the segment files take.
+
+use parking_lot::Mutex;
+
+use super::error::Result;
+
+#[derive(Default)]
+struct State {
+    /// `None` until the first count.
+    total: Option<u64>,
+    /// The sum of all additions. It wraps around.
+    added: u64,
+    reserved: u64,
+}
+
+/// The total may be too high after a count that ran beside writes, but not too low.
+#[derive(Default)]
+pub(super) struct UsedBytes(Mutex<State>);
+
+/// Space that is promised to one write. Drop it after the write has been added.
+pub(super) struct Reservation<'u> {
+    used: &'u UsedBytes,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.used.0.lock().reserved -= self.bytes;
+    }
+}
+
+impl UsedBytes {
+    pub fn total(&self) -> Option<u64> {
+        self.0.lock().total
+    }
+
+    /// Replaces the total with the result of `count`, and the writes that it may have missed.
+    pub fn recount(&self, count: impl FnOnce() -> Result<u64>) -> Result<u64> {
+        let added_before = self.0.lock().added;
+        let counted = count()?;
+
+        let mut state = self.0.lock();
+        let total = counted.saturating_add(state.added.wrapping_sub(added_before));
+        state.total = Some(total);
+        Ok(total)
+    }
+
+    /// Returns the new total.
+    pub fn add(&self, bytes: u64) -> Option<u64> {
+        let mut state = self.0.lock();
+        state.added = state.added.wrapping_add(bytes);
+        state.total = state.total.map(|total| total.saturating_add(bytes));
+        state.total
+    }
+
+    pub fn subtract(&self, bytes: u64) {
+        let mut state = self.0.lock();
+        state.total = state.total.map(|total| total.saturating_sub(bytes));
+    }
+
+    /// Reserves `bytes`, if the total is known and stays within `limit` with all reservations.
+    pub fn reserve(&self, bytes: u64, limit: u64) -> Option<Reservation<'_>> {
+        let mut state = self.0.lock();
+        if state.total?.saturating_add(state.reserved).saturating_add(bytes) > limit {
+            return None;
+        }
+        state.reserved += bytes;
+        Some(Reservation { used: self, bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_writes_cannot_take_the_same_space() {
+        let used = UsedBytes::default();
+        used.recount(|| Ok(6)).unwrap();
+
+        let first = used.reserve(3, 10);
+        assert!(first.is_some());
+        assert!(used.reserve(3, 10).is_none());
+        drop(first);
+        assert!(used.reserve(4, 10).is_some());
+    }
+
+    #[test]
+    fn write_during_a_count_is_not_forgotten() {
+        let used = UsedBytes::default();
+        let count = || {
+            used.add(5);
+            Ok(20)
+        };
+        assert_eq!(used.recount(count).unwrap(), 25);
+    }
+}
