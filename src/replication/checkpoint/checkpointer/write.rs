@@ -34,6 +34,11 @@ impl Checkpointer {
         Ok(self.namespace.journal.journal_position() > newest || self.namespace.has_marks()?)
     }
 
+    fn listed_backends(&self) -> BTreeMap<String, String> {
+        let specs = self.registry.specs().into_iter();
+        specs.map(|spec| (spec.id.to_string(), spec.without_auth().url)).collect()
+    }
+
     pub(super) fn needs_base(&self, state: &State) -> bool {
         let Some(manifest) = &state.manifest else { return true };
         if manifest.base.files.is_empty() {
@@ -126,7 +131,9 @@ impl Checkpointer {
         sequence: u64,
         (policy, policies): (Policy, BTreeMap<String, String>),
     ) -> Result<Option<(Manifest, Cid)>> {
-        if !base && !self.has_changes()? {
+        // Other nodes take the list of backends with the highest sequence, so a new list needs one.
+        let has_same_backends = previous.is_none_or(|old| old.backends == self.listed_backends());
+        if !base && has_same_backends && !self.has_changes()? {
             return Ok(None);
         }
         let sequence = self.namespace.journal.reserve_checkpoint(sequence);
@@ -166,12 +173,7 @@ impl Checkpointer {
             policy: policy.to_string(),
             policies,
             profile: self.options.profile.clone(),
-            backends: self
-                .registry
-                .specs()
-                .into_iter()
-                .map(|s| (s.id.to_string(), s.without_auth().url))
-                .collect(),
+            backends: self.listed_backends(),
             writer: self.options.writer,
             versions,
             created: self.clock.now(),
