@@ -294,9 +294,15 @@ impl Startup<'_> {
         let absent = election
             .filter(|_| self.registry.voting.covers(head.manifest.writer))
             .map(|election| election.absent());
-        let unsent = follower
+        let rolled_back = follower
             .promote(&survey, ids.len() == specs.len(), absent.as_deref())
             .map_err(failed)?;
+        let unsent = rolled_back.unsent;
+        if rolled_back.has_undone_acknowledged {
+            super::recovery::whole::hold_if_mixed(namespace, &survey, &unsent, true)
+                .map_err(failed)?;
+        }
+
         let lost = unsent.earlier.count + unsent.missing.count;
         if lost > 0 {
             let files = counted(lost, "file", "files");

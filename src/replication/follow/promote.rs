@@ -15,7 +15,9 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{LocalHistory, Version};
 use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
 use crate::replication::recovery::availability::find_unrecorded_copies;
-use crate::replication::recovery::rollback::{Unsent, remove_unsent, rewind_to_chains, roll_back};
+use crate::replication::recovery::rollback::{
+    RolledBack, remove_unsent, rewind_to_chains, roll_back,
+};
 use crate::replication::recovery::survey::Survey;
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
 use crate::types::BackendId;
@@ -39,7 +41,7 @@ impl Follower {
         survey: &Survey,
         is_complete: bool,
         absent_voters: Option<&[BackendId]>,
-    ) -> Result<Unsent> {
+    ) -> Result<RolledBack> {
         let (namespace, mut tail) = (&self.namespace, self.tail.lock());
         let progress = self.progress();
         let head = progress.head.ok_or_else(|| ReplicationError::NoCheckpoint {
@@ -77,8 +79,8 @@ impl Follower {
         if is_complete || absent_voters.is_some() {
             patches.release_lost_chains(namespace)?;
         }
-        let unsent = roll_back(namespace, &checked.unsent, &incomplete)?.unsent;
-        if absent_voters.is_some() && unsent.missing.count > 0 {
+        let rolled_back = roll_back(namespace, &checked.unsent, &incomplete)?;
+        if absent_voters.is_some() && rolled_back.unsent.missing.count > 0 {
             remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
         }
         self.adopt_events(manifest, survey)?;
@@ -94,7 +96,7 @@ impl Follower {
         failpoint::reach("follow.promoting");
         namespace.notes.remove(&[Note::Following])?;
         namespace.engine().persist()?;
-        Ok(unsent)
+        Ok(rolled_back)
     }
 
     /// Writes the patches of `history` where the filesystem replays them from.

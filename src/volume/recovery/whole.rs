@@ -127,7 +127,7 @@ pub(super) fn examine(
     Ok(Wholeness { has_gaps, is_mixed, whole })
 }
 
-/// Does for a fast-forward what [`examine`] does for a recovery, and reports a mixed tree.
+/// Does for a fast-forward or a promotion what [`examine`] does for a recovery, and reports a mixed tree.
 pub(in crate::volume) fn hold_if_mixed(
     namespace: &Namespace,
     survey: &Survey,
