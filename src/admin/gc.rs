@@ -7,7 +7,7 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::EventKind;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
-use crate::replication::{CollectMode, Collected};
+use crate::replication::{CollectMode, Collected, Retention};
 use crate::store::{CollectReport, space_reserve};
 use crate::types::BackendId;
 use crate::types::error::{Result, busy, failed, usage};
@@ -67,6 +67,10 @@ pub(crate) fn gc(
     if run {
         keeper.remove_expired()?;
         keeper.sweep()?;
+    }
+    if request.abandon_whole {
+        let retention = Retention::new(&volume.namespace, volume.registry.places());
+        ids.iter().try_for_each(|id| retention.abandon_fallbacks(id)).map_err(failed)?;
     }
     let (mut locations, progress) = (Vec::new(), RefCell::new(progress));
     for (done, id) in ids.iter().enumerate() {

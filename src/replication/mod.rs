@@ -69,6 +69,7 @@ pub(crate) use self::history::{
     Version, VolumeSummary,
 };
 pub(crate) use self::history_data::evacuation::{Evacuation, VersionTally};
+pub(crate) use self::history_data::held::HeldCopies;
 pub(crate) use self::history_data::retention::Retention;
 pub(crate) use self::history_data::whole::{WHOLE_POINT_ALARM, WholePoints};
 #[cfg(any(test, fuzzing))]

@@ -23,6 +23,8 @@ use crate::types::{BackendId, Cid, Ino};
 pub(crate) enum Need<'n> {
     /// A listed restore point has it.
     Listed,
+    /// A point that is held for a limited time has it. Such a point is also listed.
+    Held,
     /// The whole point of this backend has it.
     Whole(&'n BackendId),
     /// The goal of this backend has it.
@@ -36,10 +38,13 @@ pub(crate) enum Need<'n> {
 /// Receives a content with its reasons. It may be called several times for one content.
 pub(crate) type VisitNeed<'v, E> = &'v mut dyn FnMut(&Cid, &[Need<'_>]) -> Result<(), E>;
 
-fn needs_of<'p>(seeing: &[&'p RestorePoint]) -> Vec<Need<'p>> {
+fn needs_of<'p>(seeing: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
     let mut needs = Vec::new();
     if seeing.iter().any(|point| !point.is_unlisted) {
         needs.push(Need::Listed);
+    }
+    if seeing.iter().any(|point| point.is_kept(now_s)) {
+        needs.push(Need::Held);
     }
     for point in seeing {
         needs.extend(point.whole_on.iter().map(|mark| Need::Whole(&mark.backend)));
@@ -75,8 +80,9 @@ impl NeededContents {
 
     /// Visits only what the restore points need. It reads their versions, and not the tree.
     pub fn each_in_points<E: From<MetadataError>>(&self, visit: VisitNeed<'_, E>) -> Result<(), E> {
+        let now_s = self.db.restore_points().clock.seconds();
         self.versions.each_seen_version(&mut |version| {
-            let needs = needs_of(version.seeing);
+            let needs = needs_of(version.seeing, now_s);
             if needs.is_empty() {
                 return Ok(());
             }

@@ -1,10 +1,11 @@
 //! Keeps the data of earlier states where it is needed.
 //!
 //! The replication queue covers only referenced contents. `retention` decides where the others are
-//! kept, `evacuation` moves them off a backend that is leaving, and `whole` maintains the last whole
-//! state of each backend.
+//! kept, `held` replicates those of held points, `evacuation` moves them off a backend that is
+//! leaving, and `whole` maintains the last whole state of each backend.
 
 pub(super) mod evacuation;
+pub(super) mod held;
 pub(super) mod retention;
 mod upload;
 pub(super) mod whole;

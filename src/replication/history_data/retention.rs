@@ -4,7 +4,13 @@ use std::sync::Arc;
 
 use crate::metadata::{ContentRecord, MetadataError, Namespace, Need, PinState};
 use crate::replication::machine::Places;
+use crate::store::MarkSet;
 use crate::types::{BackendId, Cid};
+
+/// Contents per transaction.
+const BATCH: usize = 1024;
+/// Memory limit of a set of needed contents. Beyond that, some others stay too.
+const NEEDED_SET_BYTES: u64 = 8 << 20;
 
 /// The rules of retention, for one state of the locations.
 pub(crate) struct Retention<'r> {
@@ -47,7 +53,7 @@ impl<'r> Retention<'r> {
         for need in needs {
             let is_kept = match *need {
                 Need::ChainBase => true,
-                Need::Listed => has_copy,
+                Need::Listed | Need::Held => has_copy,
                 Need::Whole(backend) => has_copy && backend == id,
                 Need::Goal(backend) => has_copy && (backend == id || self.lacks(backend, &record)),
                 Need::Fallback { successor } => has_copy && self.awaits(id, successor)?,
@@ -59,12 +65,54 @@ impl<'r> Retention<'r> {
         Ok(false)
     }
 
+    /// Removes a backend's replica records of the contents that it keeps only as fallbacks, so that
+    /// its garbage collection frees them.
+    pub fn abandon_fallbacks(&self, id: &BackendId) -> Result<(), MetadataError> {
+        let needed = &self.namespace.needed;
+        let is_fallback = |needs: &[Need<'_>]| matches!(needs, [Need::Fallback { .. }]);
+        let pins = self.namespace.stats().pins;
+
+        let still_needed = MarkSet::new(pins.saturating_mul(4).max(1 << 18), NEEDED_SET_BYTES);
+        needed.each(&mut |root, needs| {
+            if !is_fallback(needs) && self.is_kept_on(id, root, needs)? {
+                still_needed.insert(root);
+            }
+            Ok::<(), MetadataError>(())
+        })?;
+
+        let mut batch = Vec::new();
+        needed.each(&mut |root, needs| {
+            if is_fallback(needs)
+                && !still_needed.contains(root)
+                && self.is_kept_on(id, root, needs)?
+            {
+                batch.push(*root);
+            }
+            if batch.len() == BATCH {
+                self.forget_replicas(id, &std::mem::take(&mut batch))?;
+            }
+            Ok::<(), MetadataError>(())
+        })?;
+        self.forget_replicas(id, &batch)
+    }
+
+    fn forget_replicas(&self, id: &BackendId, roots: &[Cid]) -> Result<(), MetadataError> {
+        let updated = self.namespace.update_contents(roots, &mut |_, record, _| {
+            if record.refs == 0 {
+                record.copies.retain(|copy| copy.backend != *id);
+            }
+        });
+        updated.map(drop)
+    }
+
     /// Returns whether the row of a content must stay, because some backend keeps its blocks.
     pub fn is_row_kept(&self, needs: &[Need<'_>]) -> Result<bool, MetadataError> {
         for need in needs {
             let is_kept = match need {
                 Need::Fallback { successor } => self.is_waiting(successor)?,
-                Need::Listed | Need::Whole(_) | Need::Goal(_) | Need::ChainBase => true,
+                Need::Listed | Need::Held | Need::Whole(_) | Need::Goal(_) | Need::ChainBase => {
+                    true
+                }
             };
             if is_kept {
                 return Ok(true);
@@ -77,7 +125,7 @@ impl<'r> Retention<'r> {
     pub fn is_kept_locally(&self, record: &ContentRecord, needs: &[Need<'_>]) -> bool {
         let is_reachable = self.places.lasting_holders(record).any(|place| place.readable);
         needs.iter().any(|need| match need {
-            Need::Listed => !is_reachable,
+            Need::Listed | Need::Held => !is_reachable,
             Need::Goal(backend) => self.lacks(backend, record),
             Need::Whole(_) | Need::Fallback { .. } | Need::ChainBase => false,
         })

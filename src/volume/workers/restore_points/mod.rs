@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 use self::mass_change::{LossWatch, Suspect};
 use crate::config::{RestorePointsConfig, Upkeep};
 use crate::metadata::{MetadataError, Namespace, PointKind, RestorePoint};
-use crate::replication::{Events, Registry, WholePoints};
+use crate::replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::types::error::{Result, failed};
@@ -63,6 +63,7 @@ pub(crate) struct RestorePointKeeper {
     store: Arc<LocalStore>,
     vfs: Weak<Vfs>,
     registry: Arc<Registry>,
+    replicator: Arc<Replicator>,
     whole_points: Arc<WholePoints>,
     events: Events,
     clock: Arc<dyn Clock>,
@@ -81,6 +82,7 @@ impl RestorePointKeeper {
             store: Arc::clone(&volume.store),
             vfs: Arc::downgrade(&volume.vfs),
             registry: Arc::clone(&volume.registry),
+            replicator: Arc::clone(&volume.replicator),
             whole_points: Arc::clone(&volume.whole_points),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
@@ -106,6 +108,7 @@ impl RestorePointKeeper {
         let mut swept = None::<Instant>;
         let mut unsaved = Unsaved::default();
         let mut watch = LossWatch::default();
+        let mut held_copies = HeldCopies::new(&self.replicator);
         let mut listed = self.namespace.points.list();
         Worker::new("cairn-points").every(schedule, move || {
             let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
@@ -116,7 +119,8 @@ impl RestorePointKeeper {
             // Removal frees space, so it runs even if the creation has failed.
             let advanced = self.advance_whole_points();
             let removed = self.judge_and_expire(&vfs, &mut watch, mountpoint.as_deref());
-            let mut done = removed.and(created).and(advanced);
+            let replicated = held_copies.step().map_err(failed);
+            let mut done = removed.and(created).and(advanced).and(replicated);
             let points = self.namespace.points.list();
             if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
                 vfs.restore_points.invalidate_listings();

@@ -1,0 +1,158 @@
+//! Gives the versions in a point that is held for a week the backend copies that their policy asks for.
+//!
+//! Such a hold is automatic, so unlike one of the user's it takes no references: those would download
+//! everything that was deleted, and count it in the status.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use super::upload::upload;
+use crate::metadata::{ContentRecord, MetadataError, Need};
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::machine::{DomainSet, Places, Wanted, choose};
+use crate::replication::replicator::Replicator;
+use crate::replication::shared::Shared;
+use crate::runtime::Worker;
+use crate::types::{BackendId, Cid};
+
+/// Copies that one round makes. Each round reads all versions.
+const ROUND: usize = 8192;
+/// The longest time between two passes while a point is held.
+const INTERVAL: Duration = Duration::from_hours(1);
+
+/// The held points, and the backends that take uploads. A change of either calls for a pass.
+type Occasion = (Vec<u64>, Vec<BackendId>);
+
+/// Runs the passes in the background, one at a time.
+pub(crate) struct HeldCopies {
+    shared: Arc<Shared>,
+    last_occasion: Occasion,
+    last_start: Instant,
+    pass: Option<JoinHandle<()>>,
+}
+
+impl HeldCopies {
+    pub fn new(replicator: &Replicator) -> Self {
+        Self {
+            shared: Arc::clone(&replicator.shared),
+            last_occasion: Occasion::default(),
+            last_start: Instant::now(),
+            pass: None,
+        }
+    }
+
+    /// Starts a pass if one is due. The present files go first, but for no longer than [`INTERVAL`].
+    pub fn step(&mut self) -> std::io::Result<()> {
+        let shared = &self.shared;
+        let points = shared.namespace.points.list();
+        let now_s = points.clock.seconds();
+        let held = points.all.iter().filter(|point| point.is_kept(now_s));
+        let held: Vec<u64> = held.map(|point| point.number).collect();
+        let is_running = self.pass.as_ref().is_some_and(|pass| !pass.is_finished());
+        let is_writer = shared.registry.write_refusal().is_none() && !shared.registry.is_passive();
+        if held.is_empty() || is_running || !is_writer {
+            return Ok(());
+        }
+
+        let places = shared.registry.places();
+        let backends = places.all.iter().filter(|place| !place.id.is_local() && place.takes(0));
+        let occasion = (held, backends.map(|place| place.id.clone()).collect());
+        let is_new = occasion != self.last_occasion && shared.namespace.stats().queued == 0;
+        if !is_new && self.last_start.elapsed() < INTERVAL {
+            return Ok(());
+        }
+
+        let shared = Arc::clone(shared);
+        let work = move || match run_pass(&shared) {
+            Ok(()) | Err(ReplicationError::ShuttingDown) => {}
+            Err(error) => tracing::warn!(%error, "cannot replicate a held restore point"),
+        };
+        self.pass = Some(Worker::new("cairn-held").spawn(work)?);
+        self.last_occasion = occasion;
+        self.last_start = Instant::now();
+        Ok(())
+    }
+}
+
+fn run_pass(shared: &Shared) -> Result<()> {
+    loop {
+        let round = plan(shared)?;
+        let planned: usize = round.values().map(BTreeSet::len).sum();
+
+        let mut copied = 0;
+        for (destination, roots) in round {
+            copied += upload(shared, &destination, &Vec::from_iter(roots))?;
+        }
+        if planned < ROUND || copied == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the next contents to copy, by destination.
+fn plan(shared: &Shared) -> Result<BTreeMap<BackendId, BTreeSet<Cid>>, MetadataError> {
+    let places = shared.registry.places();
+    let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
+    let mut round: BTreeMap<BackendId, BTreeSet<Cid>> = BTreeMap::new();
+    let mut planned = 0;
+
+    shared.namespace.needed.each_in_points(&mut |root, needs| {
+        if planned >= ROUND || !needs.contains(&Need::Held) {
+            return Ok(());
+        }
+        let Some(record) = shared.namespace.content(root)?.filter(|record| record.refs == 0) else {
+            return Ok(());
+        };
+        // A cache has no replica records. If its index cannot be read, the upload reports that.
+        let is_cached = || shared.fetcher.is_here(root).unwrap_or(true);
+        let has_source = || record.good_copies().any(|copy| is_readable(&copy.backend));
+        let destinations = destinations(shared, &places, root, &record);
+        if !destinations.is_empty() && (has_source() || is_cached()) {
+            for number in destinations {
+                let id = places.all[number].id.clone();
+                planned += usize::from(round.entry(id).or_default().insert(*root));
+            }
+        }
+        Ok::<(), MetadataError>(())
+    })?;
+    Ok(round)
+}
+
+/// Returns the backends that would get a copy if a file referred to the content.
+fn destinations(
+    shared: &Shared,
+    places: &Places,
+    root: &Cid,
+    record: &ContentRecord,
+) -> BTreeSet<usize> {
+    let policy = shared.machine.policy_of(record);
+    let bytes = record.stored_bytes();
+    let holders = places.lasting_holders(record).filter_map(|place| places.number(&place.id));
+    let holders: Vec<usize> = holders.collect();
+
+    let lacks_copy = |number: &usize| {
+        let place = &places.all[*number];
+        !holders.contains(number)
+            && place.takes(bytes)
+            && places.gets_every_file(&place.id, &policy)
+    };
+    let mut chosen: BTreeSet<usize> = places.complete.iter().copied().filter(lacks_copy).collect();
+
+    let mut covered = DomainSet::default();
+    for number in holders.iter().chain(&chosen).copied().chain(places.local_replica()) {
+        covered.insert(places.domain(number, policy.distinct));
+    }
+    let wanted = Wanted {
+        root,
+        bytes,
+        policy: &policy,
+        copies: usize::from(policy.target),
+        tier: None,
+        successor: None,
+        untimely: &[],
+    };
+    chosen.extend(choose(&wanted, &covered, &[], places).selected);
+    chosen
+}
