@@ -8,8 +8,12 @@ use rustix::io::Errno;
 
 use super::backup::transfer::create_atomically;
 use super::files::tree::each_file;
+use super::restore_points::restore::{report_lost_files, require_readable};
+use super::restore_points::sources::VolumeSources;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, MetadataError, RestorePoint, SnapshotNote, TreeCounts};
+use crate::metadata::{
+    EventKind, MetadataError, Restoration, RestorePoint, SnapshotNote, TreeCounts,
+};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::protocol::operations::snapshot::{
@@ -18,7 +22,7 @@ use crate::protocol::operations::snapshot::{
 };
 use crate::types::error::{Result, busy, damaged, failed, not_found, usage};
 use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{Ino, Name, Suggestion, counted, printable};
+use crate::types::{Ino, Name, Suggestion, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
@@ -235,16 +239,7 @@ impl Operation for RestoreSnapshot {
             let Self { name, path, to } = self;
             let done =
                 RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
-            if let Some(first) = done.lost.first() {
-                return Err(damaged(format!(
-                    "{} was restored without {}, such as {first}: {}",
-                    done.path,
-                    counted(done.lost_files, "file", "files"),
-                    done.omission()
-                )));
-            }
-            let RestoredPath { path, files, directories, bytes, .. } = done;
-            return Ok(RestoredTree { path, files, directories, bytes });
+            return require_all_files(done);
         }
         let Context { volume, mountpoint, progress, .. } = context;
         let text = self.name.as_str();
@@ -255,17 +250,39 @@ impl Operation for RestoreSnapshot {
         });
         let source = source
             .map_err(|error| vfs_failure(error.into(), &format!("{display_path} in `{text}`")))?;
+
+        let view = volume.namespace.views.now().map_err(failed)?;
+        let sources = VolumeSources::probing(volume);
+        let inode = view.inode(source).map_err(failed)?;
+        require_readable(volume, sources.clone(), (source, &inode), &names)?;
+
+        let mut restoration = Restoration::limited_to(sources);
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let (counts, path) =
-            create_atomically(volume, mountpoint, &self.to, spool, |builder, destination| {
-                let copied = builder.copy_tree(
-                    source,
-                    destination,
-                    &mut progress_reporter(volume, progress),
-                );
+            create_atomically(volume, mountpoint, &self.to, spool, |making, (parent, name)| {
+                let mut on_page = progress_reporter(volume, progress);
+                let copied =
+                    making.copy_from(&view, source, parent, name, &mut restoration, &mut on_page);
                 copied.map_err(|error| vfs_failure(error, "restore"))
             })?;
+
         let TreeCounts { files, directories, bytes } = counts;
-        Ok(RestoredTree { path, files, directories, bytes })
+        let mut done = RestoredPath { path, files, directories, bytes, ..RestoredPath::default() };
+        report_lost_files(&view, (source, &names), &restoration, &mut done)?;
+        require_all_files(done)
     }
+}
+
+/// Fails if a restore has left out files.
+fn require_all_files(done: RestoredPath) -> Result<RestoredTree> {
+    if done.lost_files > 0 {
+        return Err(damaged(format!(
+            "{} was restored, but {}\n  {}",
+            done.path,
+            done.omission(),
+            done.lost.join("\n  ")
+        )));
+    }
+    let RestoredPath { path, files, directories, bytes, .. } = done;
+    Ok(RestoredTree { path, files, directories, bytes })
 }

@@ -8,5 +8,5 @@ mod last_state;
 pub(crate) mod preview;
 pub(crate) mod restore;
 mod select;
-mod sources;
+pub(super) mod sources;
 pub(crate) mod versions;

@@ -15,8 +15,8 @@ use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::staging::StagingName;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{
-    Compared, Comparison, EventKind, MetadataError, NewNode, PointKind, Restoration, SetAttributes,
-    Sources, TreeCounts, TreeNode, TreeView,
+    Compared, Comparison, EventKind, InodeRecord, MetadataError, NewNode, PointKind, Restoration,
+    SetAttributes, Sources, TreeCounts, TreeNode, TreeView,
 };
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
@@ -67,8 +67,37 @@ fn open_source<'v>(
     Ok((state, view, top))
 }
 
-fn report_lost_files(
+/// Fails if the top of a restore is a file whose content `sources` cannot supply.
+pub(in crate::admin) fn require_readable(
+    volume: &Volume,
+    sources: Arc<dyn Sources>,
+    (top, inode): (Ino, &InodeRecord),
+    names: &[Name],
+) -> Result<()> {
+    let mut restoration = Restoration::limited_to(sources);
+    if !restoration.skips(&volume.namespace.deltas, top, inode).map_err(failed)? {
+        return Ok(());
+    }
+
+    if let Some(backend) = restoration.unreachable_backends.first() {
+        return Err(damaged(format!(
+            "that version of {} is on backend \"{backend}\", which is unreachable\nhint: attach it, \
+             and restore again",
+            path_of(names)
+        )));
+    }
+    Err(not_found(format!(
+        "the content of that version of {} is no longer stored\nhint: {} shows which versions are; \
+         older ones may be in a backup",
+        path_of(names),
+        list_versions(volume, names)
+    )))
+}
+
+/// Names the files that a restore of `top`, whose path is `names`, has left out.
+pub(in crate::admin) fn report_lost_files(
     view: &TreeView<'_>,
+    (top, names): (Ino, &[Name]),
     restoration: &Restoration,
     report: &mut RestoredPath,
 ) -> Result<()> {
@@ -77,7 +106,12 @@ fn report_lost_files(
     report.unreachable_backends =
         restoration.unreachable_backends.iter().map(ToString::to_string).collect();
     for ino in &restoration.first_lost {
-        report.lost.extend(view.path_of(*ino).map_err(failed)?.as_ref().map(path_of));
+        let path = match view.path_below(top, *ino).map_err(failed)? {
+            Some(below) => Some([names, &below].concat()),
+            // A file with hard links may know only its parent elsewhere.
+            None => view.path_of(*ino).map_err(failed)?,
+        };
+        report.lost.extend(path.as_ref().map(path_of));
     }
     Ok(())
 }
@@ -103,7 +137,7 @@ impl Operation for LocateVersion {
                 report.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
             }
         }
-        report_lost_files(&view, &restoration, &mut report)?;
+        report_lost_files(&view, (top, &names), &restoration, &mut report)?;
         Ok(LocatedVersion { path: state.browsable_path(&names), report })
     }
 }
@@ -195,21 +229,7 @@ impl Operation for RestorePath {
         let sources: Arc<dyn Sources> = VolumeSources::probing(volume);
         let mut restoration = Restoration::limited_to(Arc::clone(&sources));
         let inode = view.inode(top).map_err(failed)?;
-        if restoration.skips(&volume.namespace.deltas, top, &inode).map_err(failed)? {
-            if let Some(backend) = restoration.unreachable_backends.first() {
-                return Err(damaged(format!(
-                    "that version of {} is on backend \"{backend}\", which is unreachable\nhint: \
-                     attach it, and restore again",
-                    path_of(&names)
-                )));
-            }
-            return Err(not_found(format!(
-                "the content of that version of {} is no longer stored\nhint: {} \
-                 shows which versions are; older ones may be in a backup",
-                path_of(&names),
-                list_versions(volume, &names)
-            )));
-        }
+        require_readable(volume, Arc::clone(&sources), (top, &inode), &names)?;
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.stop("the restore").is_err();
         let rebuilt =
@@ -259,7 +279,7 @@ impl Operation for RestorePath {
             let undo = report.undo.as_deref().unwrap_or_default();
             record_event(volume, EventKind::SnapshotCreated, undo, &detail);
         }
-        report_lost_files(&view, &restoration, &mut report)?;
+        report_lost_files(&view, (top, &names), &restoration, &mut report)?;
         Ok(report)
     }
 }

@@ -18,7 +18,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(15);
 const PRESENCE_BATCH: usize = 512;
 
 /// The locations of an open volume.
-pub(super) struct VolumeSources {
+pub(in crate::admin) struct VolumeSources {
     catalog: Arc<Catalog>,
     registry: Arc<Registry>,
     evictor: Arc<Evictor>,

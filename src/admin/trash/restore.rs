@@ -20,7 +20,8 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::gc::{
     RestoreTrash, RestoreTrashPath, RestoredFile, RestoredFiles,
 };
-use crate::types::error::{Result, damaged, failed, not_found, usage};
+use crate::replication::ReplicationError;
+use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
 use crate::types::{Cid, FileKind, Ino, Name, printable_path};
 use crate::vfs::{GraftContent, VfsError};
 use crate::volume::Volume;
@@ -36,6 +37,8 @@ const SEARCH_BATCH: usize = 20_000;
 const MAX_FILES: usize = 100_000;
 /// Number of restore points in which the attributes of a file are searched.
 const MAX_POINTS: usize = 8;
+/// Number of skipped files that the report names.
+const MAX_LISTED_FILES: usize = 100;
 
 /// Describes a new inode that only its owner can access.
 fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) -> NewNode {
@@ -101,11 +104,8 @@ fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord> {
     })
 }
 
-/// Downloads content. The caller must hold the local store.
-fn fetch(volume: &Volume, root: Cid, path: &str) -> Result<()> {
-    volume.replicator.fetch_all(&[root]).map(drop).map_err(|error| {
-        damaged(format!("{path}: {root} is no longer complete: {error}")).caused_by(error)
-    })
+fn incomplete(root: Cid, path: &str, error: ReplicationError) -> Error {
+    damaged(format!("{path}: {root} is no longer complete: {error}")).caused_by(error)
 }
 
 /// Creates a file of content under the policy that it had, with the attributes of `old` if they are
@@ -152,7 +152,7 @@ impl Operation for RestoreTrash {
             return Err(usage(format!("{path} already exists; choose a new path")));
         }
         let _hold = volume.store.hold();
-        fetch(volume, root, &path)?;
+        volume.replicator.fetch_all(&[root]).map_err(|error| incomplete(root, &path, error))?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         create_atomically(volume, mountpoint, &self.path, spool, |_, place| {
             create_file(volume, (root, &record), place, None, &path)
@@ -317,7 +317,13 @@ impl<'v> PathRestore<'v> {
             return Ok(());
         };
         let record = restorable(volume, &root)?;
-        fetch(volume, root, &entry.what)?;
+        match volume.replicator.fetch_all(&[root]) {
+            Err(error @ ReplicationError::NoGoodCopy { .. }) => {
+                self.skip(&entry.what, &error);
+                return Ok(());
+            }
+            fetched => fetched.map_err(|error| incomplete(root, &entry.what, error))?,
+        };
         let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
         self.staging.create(volume, &self.editor, &entry, |hidden| {
             let Some((position, node)) = saved else {
@@ -342,6 +348,14 @@ impl<'v> PathRestore<'v> {
         self.report.files += 1;
         self.report.bytes += record.size;
         Ok(())
+    }
+
+    fn skip(&mut self, path: &str, error: &ReplicationError) {
+        self.report.skipped_files += 1;
+        self.report.first_cause.get_or_insert_with(|| error.to_string());
+        if self.report.skipped.len() < MAX_LISTED_FILES {
+            self.report.skipped.push(path.to_owned());
+        }
     }
 
     fn finish(self) -> Result<RestoredFiles> {
@@ -408,7 +422,7 @@ impl Operation for RestoreTrashPath {
             restore.restore(&below, &old)?;
         }
         let report = restore.finish()?;
-        if report.files == 0 && report.directories == 0 {
+        if report.files == 0 && report.directories == 0 && report.skipped_files == 0 {
             return Err(usage(format!(
                 "nothing was restored, because {} exists and is not replaced\nhint: add a new path \
                  as the destination",

@@ -205,9 +205,7 @@ fn describe(job: &Job) -> Option<Outcome> {
         }),
         Action::RestoreVersion => with(job, restored_version),
         Action::RestoreTrash => with(job, |done: &RestoredFile| restored(1, done.size, &done.path)),
-        Action::RestoreTrashPath => {
-            with(job, |done: &RestoredFiles| restored(done.files, done.bytes, &done.path))
-        }
+        Action::RestoreTrashPath => with(job, restored_from_trash),
         Action::SetSchedule => {
             with(job, |done: &ScheduleStatus| format!("Saved the schedule {}.", done.schedule.name))
         }
@@ -230,6 +228,12 @@ fn describe(job: &Job) -> Option<Outcome> {
 
 fn restored(count: u64, size: u64, path: &str) -> String {
     format!("Restored {} ({}) to /{}.", files(count), bytes(size), path.trim_start_matches('/'))
+}
+
+fn restored_from_trash(done: &RestoredFiles) -> Outcome {
+    let skipped =
+        |omission: String| format!("{}: {}.", capital(&omission), done.skipped.join(", "));
+    Outcome::from(restored(done.files, done.bytes, &done.path)).warn(done.omission().map(skipped))
 }
 
 fn restored_version(done: &RestoredPath) -> Outcome {

@@ -14,7 +14,7 @@ use crate::protocol::operations::gc::{
 };
 use crate::replication::Collected;
 use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Result, failed, usage};
+use crate::types::error::{Result, damaged, failed, usage};
 use crate::types::input::cid::is_cid_reference;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Timestamp, counted, printable};
@@ -225,7 +225,10 @@ fn restore_path(
         output.note("the trash may lack the latest changes, and has files that were deleted earlier, such as \
              lock files; `cairn versions PATH` lists the states of one moment");
     }
-    Ok(())
+
+    let Some(omission) = done.omission() else { return Ok(()) };
+    let text = format!("{omission}; everything else was restored\n  {}", done.skipped.join("\n  "));
+    Err(damaged(text).with_hint("attach any backend that is missing, and restore again"))
 }
 
 pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {

@@ -54,9 +54,14 @@ impl<'n> TreeView<'n> {
 
     /// Returns the names that lead from the root to an inode, or `None` if it has no name. Scans
     /// every ancestor directory.
-    pub fn path_of(&self, mut ino: Ino) -> Result<Option<Vec<Name>>> {
+    pub fn path_of(&self, ino: Ino) -> Result<Option<Vec<Name>>> {
+        self.path_below(Ino::ROOT, ino)
+    }
+
+    /// Like [`TreeView::path_of`], from the directory `top`, which may be part of a snapshot.
+    pub fn path_below(&self, top: Ino, mut ino: Ino) -> Result<Option<Vec<Name>>> {
         let mut names = Vec::new();
-        while ino != Ino::ROOT && names.len() < MAX_DEPTH {
+        while ino != top && ino != Ino::ROOT && names.len() < MAX_DEPTH {
             let parent = self.inode(ino)?.parent;
             let mut found = None;
             self.each_entry(parent, &mut |name, child| {
@@ -68,7 +73,7 @@ impl<'n> TreeView<'n> {
             ino = parent;
         }
         names.reverse();
-        Ok((ino == Ino::ROOT).then_some(names))
+        Ok((ino == top).then_some(names))
     }
 
     fn row<T: Stored>(&self, key: &[u8]) -> Result<T> {

@@ -86,6 +86,24 @@ pub(crate) struct RestoredFiles {
     pub existing: u64,
     /// Number of directories created. They have mode 0700.
     pub directories: u64,
+    /// Number of files that were left out, because no reachable location has their content.
+    #[serde(default)]
+    pub skipped_files: u64,
+    /// The first of those files.
+    #[serde(default)]
+    pub skipped: Vec<String>,
+    /// The error that the first of them gave.
+    #[serde(default)]
+    pub first_cause: Option<String>,
+}
+
+impl RestoredFiles {
+    /// Says why files were left out, as the start of a sentence.
+    pub fn omission(&self) -> Option<String> {
+        let files = crate::types::counted(self.skipped_files, "file", "files");
+        let cause = self.first_cause.as_ref()?;
+        Some(format!("the content of {files} cannot be read ({cause})"))
+    }
 }
 
 /// The response to [`CollectGarbage`].
