@@ -126,6 +126,89 @@ fn restore_skips_and_names_what_it_cannot_reach() {
 }
 
 #[test]
+fn trash_restore_goes_on_past_what_it_cannot_reach() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    let mount = volume.mount();
+    delete_photos(&volume, &mount);
+    volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+    fs::create_dir(mount.path("photos")).unwrap();
+    fs::write(mount.path("photos/last"), photo(FILES)).unwrap();
+    point_with(&mount, "photos/last", &photo(FILES));
+    fs::remove_dir_all(mount.path("photos")).unwrap();
+    mount.umount().ok();
+
+    fs::rename(world.path("usb"), world.path("drawer")).unwrap();
+    let mount = volume.mount();
+    let restore = ["trash", "restore", "photos"];
+    volume.cairn(&restore).fails(6, &["8 files cannot be read", "photos/0", "photos/7"]);
+    assert!(fs::read(mount.path("photos/last")).unwrap() == photo(FILES));
+    assert_eq!(fs::read_dir(mount.path("photos")).unwrap().count(), 1);
+}
+
+#[test]
+fn snapshot_restore_skips_and_names_what_it_cannot_reach() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("photo"), photo(0)).unwrap();
+    fs::write(mount.path("empty"), "").unwrap();
+    volume.cairn(&["snapshot", "create", "saved"]).ok();
+    volume.cairn(&["sync"]).ok();
+    mount.kill();
+
+    let recovered = world.folder("recovered");
+    let url = world.backend_url("usb");
+    recovered
+        .cairn(&["recover", "--from", &url, "--local-role", "cache", "--cache-size", "64MiB"])
+        .ok();
+    let (mount, _) = recovered.mount_apart(&["--take-over"]);
+    fs::rename(world.path("usb"), world.path("drawer")).unwrap();
+
+    let restore = |path, to| recovered.cairn(&["snapshot", "restore", "saved", path, "--to", to]);
+    restore("/", "/copy").fails(6, &["usb", "photo"]);
+    assert!(mount.path("copy/empty").exists() && !mount.path("copy/photo").exists());
+    restore("/photo", "/single").fails(6, &["usb", "unreachable"]);
+}
+
+#[test]
+fn point_before_a_mass_change_gets_the_copies_of_its_policy() {
+    let document = |number: u64| Random::new(number).bytes(30_000);
+    for (policy, setting) in [("min=2,target=3", ""), ("min=2,target=2", "&complete=1")] {
+        let world = World::mountable();
+        let volume = world.volume(&["old"], policy);
+        let mount = volume.mount();
+        for number in 0..40 {
+            fs::write(mount.path(&number.to_string()), document(number)).unwrap();
+        }
+        point_with(&mount, "39", &document(39));
+        for number in 0..40 {
+            fs::write(mount.path(&number.to_string()), format!("encrypted {number}")).unwrap();
+        }
+        wait_until("the point is held", || !volume.status()["safety"]["holds"].is_null());
+        let point = volume.status()["safety"]["holds"][0]["name"].as_str().unwrap().to_owned();
+        volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+        let versions_only_on_old =
+            || volume.cairn(&["--json", "simulate-loss", "old"]).json()["lost_versions"].as_u64();
+        assert!(versions_only_on_old() >= Some(20));
+
+        volume.cairn(&["backend", "add", &format!("{}{setting}", world.backend_url("new"))]).ok();
+        wait_until("the new backend has the versions", || versions_only_on_old() <= Some(0));
+        assert_eq!(volume.status()["pins"]["total"], 40);
+        volume.cairn(&["sync"]).ok();
+        volume.cairn(&["checkpoint", "--now"]).ok();
+        mount.kill();
+
+        let recovered = world.recover_without(&["old"], "new", "recovered");
+        let (mount, _) = recovered.mount_apart(&["--read-only"]);
+        for number in 0..40 {
+            let path = mount.path(&format!(".restore-points/{point}/{number}"));
+            assert!(fs::read(path).unwrap() == document(number), "{policy}");
+        }
+    }
+}
+
+#[test]
 fn damage_that_is_spread_over_several_mounts_gets_a_hold() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Read;
 use std::os::unix::fs::FileExt;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::{Mount, Random, Run, Volume, World, snapshot, wait_until};
+use crate::http::dashboard::{Browser, assert_has};
+use crate::support::{HttpMount, Mount, Random, Run, Volume, World, snapshot, wait_until};
 
 fn coverage(volume: &Volume<'_>, id: &str) -> Value {
     let status = volume.status();
@@ -200,6 +203,52 @@ fn whole_point_advances_while_a_file_changes_faster_than_it_is_uploaded() {
     assert!((1..=number).any(|number| document == Random::new(100 + number).bytes(1_500_000)));
 }
 
+#[test]
+fn full_backend_keeps_its_whole_state_and_raises_an_alarm() {
+    let world = World::mountable();
+    let urls = [world.backend_url("nas"), format!("{}&capacity=20MiB", world.backend_url("usb"))];
+    let volume = world.volume_on(&urls, "min=2,target=3");
+    volume.set(&["restore_points.interval_s=1", "replication.probe_interval_s=1"]);
+    let mount = volume.mount();
+    let film = |number| Random::new(number).bytes(12_000_000);
+    fs::write(mount.path("film"), film(0)).unwrap();
+    wait_until("the backend is whole", || !coverage(&volume, "usb")["whole"].is_null());
+
+    wait_until("the backend has counted its data", || {
+        volume.status()["backends"][2]["used_bytes"].as_u64() >= Some(12_000_000)
+    });
+    fs::write(mount.path("film"), film(1)).unwrap();
+    let has_alarm = || volume.status()["alarms"].to_string().contains("usb/whole_point");
+    wait_until("the alarm is raised", has_alarm);
+    volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    assert_eq!(coverage(&volume, "usb")["whole"]["waiting_files"], 1);
+    let status = volume.cairn(&["status"]).ok().stdout;
+    assert!(status.contains("no room") && status.contains("--abandon-whole"), "{status}");
+
+    volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb", "--abandon-whole"]).ok();
+    wait_until("the backend is whole again", || {
+        coverage(&volume, "usb")["whole"]["waiting_files"] == 0
+    });
+    assert!(!has_alarm());
+}
+
+#[test]
+fn dashboard_gives_the_whole_state_of_a_backend() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    let site = HttpMount::new(&volume);
+    fs::write(site.mount.path("first"), version(0)).unwrap();
+    wait_until("the backend is whole", || !coverage(&volume, "usb")["whole"].is_null());
+    volume.cairn(&["queue", "pause", "--backend", "usb"]).ok();
+    fs::write(site.mount.path("second"), version(1)).unwrap();
+
+    let browser = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
+    wait_until("the overview has the new file", || {
+        browser.page("/").contains("1 newer file is waiting")
+    });
+    assert_has(&browser.page("/"), "It restores everything as of");
+}
+
 /// Changes the start of a file durably, and returns it still open.
 fn patch(mount: &Mount<'_>, name: &str) -> fs::File {
     let file = fs::File::options().write(true).open(mount.path(name)).unwrap();
@@ -292,30 +341,55 @@ fn whole_backend_stays_until_its_successor_is_whole() {
     assert_eq!(coverage(&volume, "new")["files"], 2);
 }
 
+/// Patches a file durably, and keeps it open until its standard input ends. A descriptor of the test's
+/// own would be closed, and so acknowledged again, by each command that the test starts.
+fn start_image_writer(world: &World, path: &str) -> Child {
+    let script = "
+import os, sys
+image = os.open(sys.argv[1], os.O_RDWR)
+for offset in range(0, os.fstat(image).st_size, 100_000):
+    os.pwrite(image, b'synced', offset)
+    os.fsync(image)
+print(flush=True)
+sys.stdin.read()";
+    let mut command = world.command("python3");
+    command.args(["-c", script, path]).stdin(Stdio::piped()).stdout(Stdio::piped());
+
+    let mut writer = command.spawn().unwrap();
+    writer.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    writer
+}
+
 #[test]
 fn new_backend_counts_only_with_the_journaled_writes() {
     for replaces in [true, false] {
         let world = World::mountable();
         let volume = world.volume(&["b"], "min=2,target=2");
         let mount = volume.mount();
-        let mut expected = Random::new(1).bytes(8_000_000);
+        let mut expected = Random::new(1).bytes(20_000_000);
         fs::write(mount.path("image"), &expected).unwrap();
-        let image = fs::File::options().write(true).open(mount.path("image")).unwrap();
-        for offset in (0..expected.len()).step_by(200_000) {
+        volume.cairn(&["sync"]).ok();
+        for offset in (0..expected.len()).step_by(100_000) {
             expected[offset..offset + 6].copy_from_slice(b"synced");
-            image.write_all_at(b"synced", offset as u64).unwrap();
-            image.sync_all().unwrap();
         }
+        let mut writer = start_image_writer(&world, &mount.text("image"));
+        // With the writes in a restore point, the end of their chain is the only change that follows.
+        let points = || fs::read_dir(mount.path(".restore-points")).map_or(0, Iterator::count);
+        let before = points();
+        wait_until("a point has the writes", || points() > before);
+        wait_until("its data is replicated", || volume.status()["queue"]["pending"] == 0);
 
-        let url = format!("{}&complete=1", world.backend_url("new"));
+        let url = world.backend_url("new");
         if replaces {
             volume.cairn(&["backend", "replace", "b", &url, "--wait"]).ok();
         } else {
-            volume.cairn(&["backend", "add", &url]).ok();
+            volume.cairn(&["backend", "add", &format!("{url}&complete=1")]).ok();
+            wait_until("it is complete", || coverage(&volume, "new")["complete"] == true);
         }
-        wait_until("the new backend is complete", || coverage(&volume, "new")["complete"] == true);
+        wait_until("the state is ok", || volume.status()["state"] == "ok");
         mount.kill();
-        drop(image);
+        drop(writer.stdin.take());
+        writer.wait().unwrap();
 
         let recovered = world.recover_without(&["b"], "new", "recovered");
         let (mount, _) = recovered.mount_apart(&["--read-only"]);

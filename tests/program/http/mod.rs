@@ -5,7 +5,7 @@ pub mod api;
 mod authorization;
 mod backups;
 mod browser;
-mod dashboard;
+pub mod dashboard;
 mod dashboard_restores;
 pub mod gateway;
 mod heal;
