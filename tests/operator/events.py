@@ -147,7 +147,7 @@ class Site:
             paths.append(f".restore-points/{newest}")
         with self.writers.paused():
             for path in dict.fromkeys(paths):
-                self.saved.check(path, self.may_be_unreadable)
+                self.saved.check_unless_expired(path, self.may_be_unreadable)
         if not self.has_destroyed_data and not self.config["cache"]:
             self.check_versions(f"data/model/overwritten{self.random.randrange(programs.Model.SLOTS)}")
 
@@ -271,10 +271,11 @@ class Site:
         days = self.random.choice([1, 3, 12, 40])
         self.note(f"  {days} days")
         self.machine.calendar.advance(days)
+        return days
 
     def days_mounted(self):
         self.gc_with_grace()
-        self.pass_days()
+        self.machine.mounted_time.advance(self.pass_days() * 86400)
         self.writers.advance(20, self.sample_floors)
         self.gc_with_grace()
         self.check_saved_states(count=4)
@@ -371,6 +372,8 @@ class Site:
         self.saved.excuse_single_copies()
         self.has_destroyed_data = True
         self.claims.forget()
+        # The header of an encoded pack is cached for ten seconds.
+        self.machine.mounted_time.advance(11)
         self.command("pin", "verify", "/", "--wait")
         self.drill(self.settle())
         self.writers.is_paused.value = False

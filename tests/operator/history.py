@@ -3,9 +3,13 @@
 import dataclasses
 import hashlib
 import os
+import time
 from datetime import datetime
 
 from system import Violation, require
+
+# Seconds for which the kernel may still show a point that has been removed.
+LISTING_DELAY = 2
 
 
 class WholeClaims:
@@ -86,7 +90,9 @@ class SavedStates:
         return max(names, key=lambda name: int(name.partition("-")[2]), default=None)
 
     def listed(self):
-        self.states = {path: state for path, state in self.states.items() if (self.mountpoint / path).exists()}
+        gone = [path for path in self.states if not (self.mountpoint / path).exists()]
+        for path in gone:
+            require(not self.states.pop(path).is_replicated, f"{path} was held, but is no longer listed")
         return sorted(self.states)
 
     def check(self, path, may_be_unreadable):
@@ -103,6 +109,16 @@ class SavedStates:
                 state.files[name] = digest
         self.checks += 1
         return state
+
+    def check_unless_expired(self, path, may_be_unreadable):
+        """An automatic point may expire while it is being read."""
+        try:
+            self.check(path, may_be_unreadable)
+        except Violation:
+            is_pinned = path in self.states and self.states[path].is_pinned
+            time.sleep(LISTING_DELAY)
+            if is_pinned or (self.mountpoint / path).exists():
+                raise
 
     def note_ok(self):
         for state in self.states.values():

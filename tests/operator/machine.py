@@ -7,7 +7,7 @@ import signal
 import struct
 import time
 
-from calendar_days import Calendar
+import clocks
 from system import attempt, require, run, wait_until
 
 EXT4_IOC_SHUTDOWN = 0x8004587D
@@ -21,7 +21,9 @@ class Machine:
     def __init__(self, cairn, home, config):
         self.binary = cairn
         self.config = config
-        self.calendar = Calendar(config["calendar"])
+        self.calendar = clocks.Calendar(config["calendar"])
+        self.mounted_time = clocks.MountedTime(home)
+        self.prefix = clocks.prefix(self.mounted_time, self.calendar)
         self.image = home / "disk.img"
         self.disk = home / "disk"
         self.volume = self.disk / "volume"
@@ -31,12 +33,12 @@ class Machine:
             directory.mkdir(parents=True)
 
     def try_cairn(self, *words):
-        done = attempt(*self.calendar.prefix(), self.binary, *words, "--volume", self.volume)
+        done = attempt(*self.prefix, self.binary, *words, "--volume", self.volume)
         require("panicked" not in done.stderr, done.stderr)
         return done
 
     def cairn(self, *words):
-        return run(*self.calendar.prefix(), self.binary, *words, "--volume", self.volume)
+        return run(*self.prefix, self.binary, *words, "--volume", self.volume)
 
     def status(self):
         return json.loads(self.cairn("--json", "status"))

@@ -240,8 +240,9 @@ def check(data, promises):
 class Writers:
     """Runs each program in a process of its own, and restarts it after an error."""
 
-    def __init__(self, data):
+    def __init__(self, data, slowdown=1):
         self.data = data
+        self.slowdown = slowdown
         self.counters = [multiprocessing.RawArray("q", program.counters) for program in PROGRAMS]
         self.latest = multiprocessing.RawValue("q", 0)
         self.is_paused = multiprocessing.RawValue("b", False)
@@ -256,7 +257,7 @@ class Writers:
             with contextlib.suppress(OSError, sqlite3.Error, Violation):
                 for pause in PROGRAMS[number].write(self.data, self.counters[number], self.latest):
                     self.steps[number] += 1
-                    self.rest(number, pause)
+                    self.rest(number, pause * self.slowdown)
             self.rest(number, 0.3)
 
     def rest(self, number, seconds):

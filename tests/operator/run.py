@@ -16,13 +16,12 @@ import os
 import shutil
 import subprocess
 import tempfile
-import traceback
 from pathlib import Path
 
 import events
 import oracle
-from stores import CREDENTIALS
-from system import Violation, isolated
+from stores import environment
+from system import isolated, run_in_namespace
 
 
 def run_here(options, work):
@@ -44,10 +43,8 @@ def run_here(options, work):
 
 def run_seed(options, seed):
     work = Path(tempfile.mkdtemp(prefix=f"cairn-operator-{seed}.", dir=os.environ.get("TMPDIR", "/var/tmp")))
-    inherited = {name: value for name, value in os.environ.items()
-                 if not name.startswith(("CAIRN_", "AWS_", "XDG_")) and not name.lower().endswith("_proxy")}
     command = isolated(options.cairn, "--seed", seed, "--events", options.events, "--inside", work, *["--keep"] * options.keep)
-    done = subprocess.run(command, env={**inherited, **CREDENTIALS, "HOME": str(work)}, stdin=subprocess.DEVNULL,
+    done = subprocess.run(command, env=environment(work), stdin=subprocess.DEVNULL,
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False)
     if done.returncode == 0:
         print(f"seed {seed}: {done.stdout.splitlines()[-1].strip()}", flush=True)
@@ -71,20 +68,10 @@ def main():
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--drill", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.inside or options.drill:
-        try:
-            if options.drill:
-                oracle.recover_copy(options.cairn, options.drill)
-            else:
-                run_here(options, options.inside)
-        except Violation as violation:
-            print(f"VIOLATION: {violation}", flush=True)
-            # The writers may be blocked on a dead mount. They end with the namespace.
-            os._exit(1)
-        except BaseException:  # noqa: BLE001
-            traceback.print_exc()
-            os._exit(2)
-        os._exit(0)
+    if options.drill:
+        run_in_namespace(lambda: oracle.recover_copy(options.cairn, options.drill))
+    if options.inside:
+        run_in_namespace(lambda: run_here(options, options.inside))
     with concurrent.futures.ThreadPoolExecutor(options.workers) as pool:
         passed = list(pool.map(lambda seed: run_seed(options, seed), range(options.seed, options.seed + options.seeds)))
     print(f"{sum(passed)} of {len(passed)} seeds passed")

@@ -1,6 +1,7 @@
 """The backends of a run: directories, and real servers on loopback."""
 
 import dataclasses
+import os
 import signal
 import socket
 import subprocess
@@ -18,6 +19,13 @@ CREDENTIALS = {
 }
 
 
+def environment(home):
+    """Returns the variables of a run, without the user's own settings and credentials."""
+    inherited = {name: value for name, value in os.environ.items()
+                 if not name.startswith(("CAIRN_", "AWS_", "XDG_")) and not name.lower().endswith("_proxy")}
+    return {**inherited, **CREDENTIALS, "HOME": str(home)}
+
+
 @dataclasses.dataclass
 class Store:
     """One backend, on a small filesystem of its own."""
@@ -26,6 +34,7 @@ class Store:
     kind: str
     settings: str
     disks: str
+    size: str = "1g"
 
     def __post_init__(self):
         self.name = f"b{self.number}"
@@ -44,7 +53,7 @@ class Store:
 
     def create(self):
         self.disk.mkdir(parents=True)
-        run("mount", "-t", "tmpfs", "-o", "size=1g", "none", self.disk)
+        run("mount", "-t", "tmpfs", "-o", f"size={self.size}", "none", self.disk)
         (self.data / "bucket" if self.kind == "s3" else self.data).mkdir(parents=True)
         self.connect()
 

@@ -1,9 +1,11 @@
 """Runs commands, waits for conditions, and isolates a run from the machine."""
 
 import contextlib
+import os
 import subprocess
 import sys
 import time
+import traceback
 
 # How long a command or a condition may take before it counts as a hang. This is no bound on speed.
 PATIENCE = 180
@@ -42,11 +44,24 @@ def wait_until(holds, describe):
 
 
 def isolated(*arguments):
-    """Returns a command that runs run.py with mounts, a network and processes of its own, which end with it."""
+    """Returns a command that runs this script with mounts, a network and processes of its own, which end with it."""
     # The shell stays as process 1, and reaps the daemons.
     script = 'ip link set lo up && "$@"; exit $?'
     return ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", script, "sh",
             sys.executable, "-B", sys.argv[0], *map(str, arguments)]
+
+
+def run_in_namespace(work):
+    """Calls `work`, and exits at once. The writers may be blocked on a dead mount, and end with the namespace."""
+    try:
+        work()
+    except Violation as violation:
+        print(f"VIOLATION: {violation}", flush=True)
+        os._exit(1)
+    except BaseException:  # noqa: BLE001
+        traceback.print_exc()
+        os._exit(2)
+    os._exit(0)
 
 
 def fill(directory):
