@@ -354,6 +354,9 @@ impl Pass<'_> {
             if let Some(why) = self.shared.registry.write_refusal() {
                 return Err(self.refusal(why));
             }
+            if self.shared.registry.get(self.id).is_none() {
+                return Err(self.refusal("it failed before it had the newest checkpoint"));
+            }
             if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
                 return Err(self.refusal(
                     "its newest checkpoint still references blocks that would be deleted",

@@ -41,10 +41,11 @@ impl Checkpointer {
         self.state.lock().peers.get(id).is_some_and(Peer::is_uploading)
     }
 
-    pub(super) fn update_peer(&self, id: &BackendId, change: impl FnOnce(&mut Peer)) {
+    pub(super) fn update_peer<T>(&self, id: &BackendId, change: impl FnOnce(&mut Peer) -> T) -> T {
         let mut state = self.state.lock();
-        change(state.peers.entry(id.clone()).or_default());
+        let result = change(state.peers.entry(id.clone()).or_default());
         self.notify();
+        result
     }
 
     pub(super) fn forget_backend(&self, id: &BackendId) {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Checkpointer;
-use super::peer_state::Opening;
+use super::peer_state::{Opening, Peer};
 use crate::backends::{Backend, BackendSpec, Topic, kind_named};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
@@ -436,8 +436,7 @@ impl<'c> Publisher<'c> {
         }
         let (start, tracker) = (Instant::now(), checkpointer.registry.tracker(id));
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
-        let uploading = Arc::new(());
-        checkpointer.update_peer(id, |peer| peer.upload = Arc::downgrade(&uploading));
+        let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
         // A new session publishes the whole checkpoint, most of which is there. A full upload also
         // replaces damaged blocks, which a repair needs and a local disk does cheaply.
         let is_repair = self.published_at.is_some() && have == 0;
@@ -471,7 +470,7 @@ impl<'c> Publisher<'c> {
         self.published_at = Some(Instant::now());
         self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
         checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
-        checkpointer.update_peer(id, |peer| peer.failed = false);
+        checkpointer.update_peer(id, Peer::note_published);
         let trimmed = self.trim(source, &manifest);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {
