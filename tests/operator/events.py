@@ -3,6 +3,7 @@
 import json
 import random
 import shutil
+import threading
 import time
 
 import oracle
@@ -11,6 +12,10 @@ from history import SavedStates, WholeClaims
 from machine import Machine
 from stores import ENCODING_KINDS, KINDS, Store
 from system import fill, require, run, wait_until
+
+# A slow line recovers once a command has taken this long. The programs saturate it, so that a backup
+# or a compaction would outlast the test's patience.
+SLOW_COMMAND_S = 20
 
 
 def draw_config(generator, work):
@@ -50,6 +55,8 @@ class Site:
         # The newest restore point after a recovery, whose data may not have left the lost machine.
         self.point_of_lost_machine = None
         self.has_destroyed_data = False
+        # `gc --run` on a full disk frees the reserve that a mount needs, and the programs may take it.
+        self.has_spent_reserve = False
         self.started = time.monotonic()
 
     def note(self, text):
@@ -200,10 +207,21 @@ class Site:
 
     def command(self, *words):
         """Runs a command that may be refused, since the volume is busy and may have a fault."""
-        done = self.machine.try_cairn(*words)
+        timer = threading.Timer(SLOW_COMMAND_S, self.end_slow_line)
+        timer.start()
+        try:
+            done = self.machine.try_cairn(*words)
+        finally:
+            timer.cancel()
+            timer.join()
         if done.returncode != 0:
             self.note(f"  exit {done.returncode}: {done.stderr.strip()[-300:]}")
         return done
+
+    def end_slow_line(self):
+        if "line" in self.faults:
+            self.note("  the line recovers")
+            self.faults.pop("line")()
 
     def restore_backups(self):
         target = self.work / "backups"
@@ -218,6 +236,9 @@ class Site:
             shutil.rmtree(copy)
 
     def restart(self, floors):
+        if self.has_spent_reserve and self.machine.disk in self.faults:
+            self.faults.pop(self.machine.disk)()
+        self.has_spent_reserve = False
         self.machine.mount()
         self.end_faults()
         self.machine.await_ok()
@@ -237,8 +258,9 @@ class Site:
 
     def backup(self):
         floors = self.writers.floors()
+        has_fault = bool(self.faults)
         done = self.command("--json", "backup", "create", "data", "--to", self.work / "backups")
-        require(done.returncode == 0 or self.faults, f"a backup fails without a fault: {done.stderr}")
+        require(done.returncode == 0 or has_fault, f"a backup fails without a fault: {done.stderr}")
         if done.returncode == 0:
             self.backups[json.loads(done.stdout)["id"]] = self.writers.promises(floors)
 
@@ -246,12 +268,14 @@ class Site:
         run(self.machine.binary, "backup", "prune", "--from", self.work / "backups", "--keep-last", "1")
 
     def gc(self):
-        self.command("gc", "--run", "--no-grace")
+        self.collect("--no-grace")
 
     def gc_with_grace(self):
-        """On a line that the programs saturate, the compaction of packs would outlast the test's patience."""
-        if "line" not in self.faults:
-            self.command("gc", "--run")
+        self.collect()
+
+    def collect(self, *options):
+        self.has_spent_reserve |= self.machine.disk in self.faults
+        self.command("gc", "--run", *options)
 
     def hold(self):
         name = self.saved.newest_point()
