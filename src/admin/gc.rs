@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::EventKind;
+use crate::metadata::{EventKind, RestorePoint};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
 use crate::replication::{CollectMode, Collected, Retention};
@@ -63,14 +63,19 @@ pub(crate) fn gc(
         keeper.end_whole_points_if_off()?;
         volume.advance_whole_points();
     }
-    let removed_restore_points = if request.no_grace { keeper.remove_all()? } else { 0 };
+    let removed_restore_points = match (request.no_grace, request.abandon_whole) {
+        (false, _) => 0,
+        (true, false) => keeper.remove_all()?,
+        // What has filled the backend may be the very damage that a hold can undo.
+        (true, true) => keeper.remove_all_but_holds()?,
+    };
     if run {
         keeper.remove_expired()?;
         keeper.sweep()?;
     }
     if request.abandon_whole {
         let retention = Retention::new(&volume.namespace, volume.registry.places());
-        ids.iter().try_for_each(|id| retention.abandon_fallbacks(id)).map_err(failed)?;
+        ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
     }
     let (mut locations, progress) = (Vec::new(), RefCell::new(progress));
     for (done, id) in ids.iter().enumerate() {
@@ -101,7 +106,14 @@ pub(crate) fn gc(
         grace_s: grace_s(volume, request),
         locations,
         removed_restore_points,
+        kept_holds: if request.abandon_whole { names_of_holds(volume) } else { Vec::new() },
     })
+}
+
+fn names_of_holds(volume: &Volume) -> Vec<String> {
+    let points = volume.namespace.points.list();
+    let now_s = points.clock.seconds();
+    points.all.iter().filter(|point| point.is_kept(now_s)).map(RestorePoint::name).collect()
 }
 
 /// Lets the passes delete what only the last whole states of these backends need.

@@ -276,12 +276,15 @@ impl Operation for RestoreSnapshot {
 /// Fails if a restore has left out files.
 fn require_all_files(done: RestoredPath) -> Result<RestoredTree> {
     if done.lost_files > 0 {
-        return Err(damaged(format!(
-            "{} was restored, but {}\n  {}",
-            done.path,
-            done.omission(),
-            done.lost.join("\n  ")
-        )));
+        let path = &done.path;
+        let omission = done.omission();
+        let lost = done.lost.join("\n  ");
+        let hint = match done.unreachable_files {
+            0 => "look for them in a backup",
+            _ => "attach that backend, and restore again to another destination",
+        };
+        let text = format!("{omission}; everything else was restored to {path}\n  {lost}");
+        return Err(damaged(text).with_hint(hint));
     }
     let RestoredPath { path, files, directories, bytes, .. } = done;
     Ok(RestoredTree { path, files, directories, bytes })

@@ -160,6 +160,12 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
              grace period, or at once with --no-grace"
         });
     }
+    for name in &report.kept_holds {
+        output.note(&format!(
+            "the held restore point {name} stays, with the data that only this backend has; \
+             `cairn snapshot rm {name}` gives it up"
+        ));
+    }
     if report.removed_restore_points > 0 {
         let points = counted(report.removed_restore_points, "restore point", "restore points");
         output.note(&format!("removed {points}"));

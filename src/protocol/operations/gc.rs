@@ -118,6 +118,9 @@ pub(crate) struct GcReport {
     /// Number of automatic restore points that `no_grace` removed.
     #[serde(default)]
     pub removed_restore_points: u64,
+    /// The restore points that are held for a week, and that `abandon_whole` has therefore kept.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_holds: Vec<String>,
 }
 
 /// The result of garbage collection in one location.

@@ -65,27 +65,23 @@ impl<'r> Retention<'r> {
         Ok(false)
     }
 
-    /// Removes a backend's replica records of the contents that it keeps only as fallbacks, so that
-    /// its garbage collection frees them.
-    pub fn abandon_fallbacks(&self, id: &BackendId) -> Result<(), MetadataError> {
+    /// Removes a backend's replica records of its fallbacks, and of the versions in listed points that
+    /// another backend has too, so that its garbage collection frees them.
+    pub fn abandon_earlier_versions(&self, id: &BackendId) -> Result<(), MetadataError> {
         let needed = &self.namespace.needed;
-        let is_fallback = |needs: &[Need<'_>]| matches!(needs, [Need::Fallback { .. }]);
         let pins = self.namespace.stats().pins;
 
-        let still_needed = MarkSet::new(pins.saturating_mul(4).max(1 << 18), NEEDED_SET_BYTES);
+        let indispensable = MarkSet::new(pins.saturating_mul(4).max(1 << 18), NEEDED_SET_BYTES);
         needed.each(&mut |root, needs| {
-            if !is_fallback(needs) && self.is_kept_on(id, root, needs)? {
-                still_needed.insert(root);
+            if self.is_indispensable_on(id, root, needs)? {
+                indispensable.insert(root);
             }
             Ok::<(), MetadataError>(())
         })?;
 
         let mut batch = Vec::new();
         needed.each(&mut |root, needs| {
-            if is_fallback(needs)
-                && !still_needed.contains(root)
-                && self.is_kept_on(id, root, needs)?
-            {
+            if !indispensable.contains(root) && self.is_kept_on(id, root, needs)? {
                 batch.push(*root);
             }
             if batch.len() == BATCH {
@@ -94,6 +90,26 @@ impl<'r> Retention<'r> {
             Ok::<(), MetadataError>(())
         })?;
         self.forget_replicas(id, &batch)
+    }
+
+    fn is_indispensable_on(
+        &self,
+        id: &BackendId,
+        root: &Cid,
+        needs: &[Need<'_>],
+    ) -> Result<bool, MetadataError> {
+        let is_on_another = |record: ContentRecord| {
+            self.places.lasting_holders(&record).any(|place| place.id != *id && place.readable)
+        };
+        let is_elsewhere = self.namespace.content(root)?.is_some_and(is_on_another);
+
+        let mut binding = needs.to_vec();
+        binding.retain(|need| match need {
+            Need::Fallback { .. } => false,
+            Need::Listed | Need::Held => !is_elsewhere,
+            Need::Whole(_) | Need::Goal(_) | Need::ChainBase => true,
+        });
+        self.is_kept_on(id, root, &binding)
     }
 
     fn forget_replicas(&self, id: &BackendId, roots: &[Cid]) -> Result<(), MetadataError> {

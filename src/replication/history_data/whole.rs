@@ -450,15 +450,44 @@ impl Step<'_> {
             }
         }
 
-        if has_no_room && let bytes @ 1.. = self.superseded_bytes()? {
-            let cause = format!(
-                "Backend \"{id}\" has no room for the present files beside its last whole state, \
-                 which keeps {} of earlier versions",
-                ByteSize(bytes)
-            );
-            self.whole.set_alarm(id, Some(&cause));
+        if has_no_room {
+            self.whole.set_alarm(id, self.obstruction()?.as_deref());
         }
         Ok(())
+    }
+
+    /// Says so if the whole point is what keeps the present files off the backend. If they would not
+    /// fit without it either, nothing may suggest giving it up.
+    fn obstruction(&self) -> Result<Option<String>> {
+        let superseded = self.superseded_bytes()?;
+        let free = self.place.space.map_or(0, |(_, free)| free);
+        if superseded == 0 || self.lacking_bytes()? > free.saturating_add(superseded) {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "Backend \"{}\" has no room for the present files beside its last whole state, which \
+             keeps {} of earlier versions",
+            self.place.id,
+            ByteSize(superseded)
+        )))
+    }
+
+    /// Returns the size of the referenced contents that the backend lacks, or an estimate for many.
+    fn lacking_bytes(&self) -> Result<u64> {
+        let namespace = self.whole.namespace();
+        let id = &self.place.id;
+        let Some(roots) = namespace.whole.lacking_contents(id, MAX_AWAITED)? else {
+            let stored = namespace.stats().backends;
+            let most = stored.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+            return Ok(most - stored.get(id).map_or(0, |(_, bytes)| *bytes));
+        };
+
+        let mut bytes = 0u64;
+        for root in &roots {
+            let record = namespace.content(root)?;
+            bytes = bytes.saturating_add(record.map_or(0, |record| record.stored_bytes()));
+        }
+        Ok(bytes)
     }
 
     fn has_no_room(&self) -> Result<bool> {

@@ -75,8 +75,8 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         let abandon =
             Suggestion::cairn("gc --run --no-grace --backend").arg(id).words("--abandon-whole");
         return format!(
-            "give the backend more space or bandwidth; or give up its last whole state, the \
-             automatic restore points and its trash with {abandon}"
+            "give the backend more space or bandwidth; or give up its last whole state, its \
+             trash and the restore points that are not held with {abandon}"
         );
     }
     if let Some((id, topic)) = notice_of(alarm) {

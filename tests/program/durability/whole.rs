@@ -203,33 +203,83 @@ fn whole_point_advances_while_a_file_changes_faster_than_it_is_uploaded() {
     assert!((1..=number).any(|number| document == Random::new(100 + number).bytes(1_500_000)));
 }
 
-#[test]
-fn full_backend_keeps_its_whole_state_and_raises_an_alarm() {
-    let world = World::mountable();
+/// Creates a volume whose backend `usb` has room for 20 MiB.
+fn with_small_backend(world: &World) -> Volume<'_> {
     let urls = [world.backend_url("nas"), format!("{}&capacity=20MiB", world.backend_url("usb"))];
     let volume = world.volume_on(&urls, "min=2,target=3");
     volume.set(&["restore_points.interval_s=1", "replication.probe_interval_s=1"]);
+    volume
+}
+
+fn await_whole_with(volume: &Volume<'_>, bytes: u64) {
+    wait_until("the backend is whole", || {
+        volume.cairn(&["sync"]).ok();
+        !coverage(volume, "usb")["whole"].is_null()
+    });
+    wait_until("the backend has counted its data", || {
+        volume.status()["backends"][2]["used_bytes"].as_u64() >= Some(bytes)
+    });
+}
+
+fn has_whole_point_alarm(volume: &Volume<'_>) -> bool {
+    volume.status()["alarms"].to_string().contains("usb/whole_point")
+}
+
+#[test]
+fn full_backend_keeps_its_whole_state_and_raises_an_alarm() {
+    let world = World::mountable();
+    let volume = with_small_backend(&world);
     let mount = volume.mount();
     let film = |number| Random::new(number).bytes(12_000_000);
     fs::write(mount.path("film"), film(0)).unwrap();
-    wait_until("the backend is whole", || !coverage(&volume, "usb")["whole"].is_null());
+    await_whole_with(&volume, 12_000_000);
 
-    wait_until("the backend has counted its data", || {
-        volume.status()["backends"][2]["used_bytes"].as_u64() >= Some(12_000_000)
-    });
     fs::write(mount.path("film"), film(1)).unwrap();
-    let has_alarm = || volume.status()["alarms"].to_string().contains("usb/whole_point");
-    wait_until("the alarm is raised", has_alarm);
+    wait_until("the alarm is raised", || has_whole_point_alarm(&volume));
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     assert_eq!(coverage(&volume, "usb")["whole"]["waiting_files"], 1);
     let status = volume.cairn(&["status"]).ok().stdout;
     assert!(status.contains("no room") && status.contains("--abandon-whole"), "{status}");
 
+    // Giving up the old state would not make room for both films.
+    fs::write(mount.path("sequel"), film(2)).unwrap();
+    wait_until("the advice has ended", || !has_whole_point_alarm(&volume));
+    fs::remove_file(mount.path("sequel")).unwrap();
+    wait_until("the alarm is raised again", || has_whole_point_alarm(&volume));
+
     volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb", "--abandon-whole"]).ok();
     wait_until("the backend is whole again", || {
         coverage(&volume, "usb")["whole"]["waiting_files"] == 0
     });
-    assert!(!has_alarm());
+    assert!(!has_whole_point_alarm(&volume));
+}
+
+#[test]
+fn abandoning_a_whole_state_keeps_the_point_before_a_mass_change() {
+    let world = World::mountable();
+    let volume = with_small_backend(&world);
+    let mount = volume.mount();
+    let document = |number| Random::new(number).bytes(300_000);
+    let write_all = |first: u64| {
+        for number in 0..40 {
+            fs::write(mount.path(&number.to_string()), document(first + number)).unwrap();
+        }
+    };
+    write_all(0);
+    await_whole_with(&volume, 12_000_000);
+    write_all(100);
+    wait_until("the point is held", || !volume.status()["safety"]["holds"].is_null());
+    let point = volume.status()["safety"]["holds"][0]["name"].as_str().unwrap().to_owned();
+
+    let gc =
+        volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb", "--abandon-whole"]).ok();
+    assert!(gc.stderr.contains(&point), "{gc:?}");
+    wait_until("the backend has the present files", || coverage(&volume, "usb")["files"] == 40);
+    volume.cairn(&["restore", "/", "--at", &point]).ok();
+    assert!(
+        (0..40)
+            .all(|number| fs::read(mount.path(&number.to_string())).unwrap() == document(number))
+    );
 }
 
 #[test]

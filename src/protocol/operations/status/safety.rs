@@ -105,7 +105,7 @@ impl std::fmt::Display for Hold {
         if let Some(lost) = self.lost_files {
             write!(
                 f,
-                ", from before {} overwritten or deleted",
+                ", from before at least {} overwritten or deleted",
                 counted(lost, "file was", "files were")
             )?;
         }

@@ -276,8 +276,19 @@ impl RestorePointKeeper {
 
     /// Removes every automatic point that the user does not hold, and returns their number.
     pub fn remove_all(&self) -> Result<u64> {
+        self.remove_automatic(|_| true)
+    }
+
+    /// Like [`Self::remove_all`], but keeps the points before mass changes, also those not yet noticed.
+    pub fn remove_all_but_holds(&self) -> Result<u64> {
+        self.remove_expired()?;
+        let now_s = self.namespace.points.list().clock.seconds();
+        self.remove_automatic(|point| !point.is_kept(now_s))
+    }
+
+    fn remove_automatic(&self, is_chosen: impl Fn(&RestorePoint) -> bool) -> Result<u64> {
         let points = self.namespace.points.list();
-        let automatic = points.all.iter().filter(|point| !point.is_pinned());
+        let automatic = points.all.iter().filter(|point| !point.is_pinned() && is_chosen(point));
         let numbers: Vec<u64> = automatic.map(|point| point.number).collect();
         self.namespace.points.remove(&numbers).map_err(failed)
     }
