@@ -399,6 +399,9 @@ class Site:
         # The header of an encoded pack is cached for ten seconds.
         self.machine.mounted_time.advance(11)
         self.command("pin", "verify", "/", "--wait")
+        # The scrub also covers the contents of held points and snapshots, which have no path.
+        pins = json.loads(self.machine.cairn("--json", "pin", "ls", "--limit", "1000"))["pins"]
+        self.command("pin", "verify", *(pin["cid"] for pin in pins), "--wait")
         self.drill(self.settle())
         self.writers.is_paused.value = False
 
