@@ -55,8 +55,6 @@ class Site:
         # The newest restore point after a recovery, whose data may not have left the lost machine.
         self.point_of_lost_machine = None
         self.has_destroyed_data = False
-        # `gc --run` on a full disk frees the reserve that a mount needs, and the programs may take it.
-        self.has_spent_reserve = False
         self.started = time.monotonic()
 
     def note(self, text):
@@ -236,10 +234,12 @@ class Site:
             shutil.rmtree(copy)
 
     def restart(self, floors):
-        if self.has_spent_reserve and self.machine.disk in self.faults:
+        done = self.machine.try_mount()
+        if self.machine.disk in self.faults and "its reserve is used up" in done.stderr:
+            # Deletions release the reserve of a full disk, and the programs may take it.
             self.faults.pop(self.machine.disk)()
-        self.has_spent_reserve = False
-        self.machine.mount()
+            done = self.machine.try_mount()
+        require(done.returncode == 0, f"the volume cannot be mounted again: {done.stderr}")
         self.end_faults()
         self.machine.await_ok()
         programs.check(self.machine.data, self.writers.promises(floors))
@@ -268,14 +268,10 @@ class Site:
         run(self.machine.binary, "backup", "prune", "--from", self.work / "backups", "--keep-last", "1")
 
     def gc(self):
-        self.collect("--no-grace")
+        self.command("gc", "--run", "--no-grace")
 
     def gc_with_grace(self):
-        self.collect()
-
-    def collect(self, *options):
-        self.has_spent_reserve |= self.machine.disk in self.faults
-        self.command("gc", "--run", *options)
+        self.command("gc", "--run")
 
     def hold(self):
         name = self.saved.newest_point()

@@ -94,7 +94,11 @@ class Machine:
             require(done.returncode == 0, f"`cairn recover` from {store.name} exited with {done.returncode}: {done.stderr}")
 
     def mount(self):
-        self.cairn("mount", self.mountpoint, "--take-over")
+        done = self.try_mount()
+        require(done.returncode == 0, f"`cairn mount` exited with {done.returncode}: {done.stderr}")
+
+    def try_mount(self):
+        return self.try_cairn("mount", self.mountpoint, "--take-over")
 
     def pid(self):
         return int((self.volume / "lock").read_text().split()[0])
