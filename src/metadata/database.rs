@@ -47,6 +47,8 @@ pub(crate) struct CommitState {
     marked: Vec<(u64, u64)>,
     /// Bytes of content that lost its last reference since the volume was opened.
     released: u64,
+    /// A commit has queued a content that no file has written.
+    has_requeued: bool,
 }
 
 impl CommitState {
@@ -164,6 +166,7 @@ impl Database {
             epoch,
             marked: vec![(0, 0); MARK_CACHE_SLOTS],
             released: 0,
+            has_requeued: false,
         };
         Ok(Arc::new(Self {
             engine,
@@ -243,6 +246,10 @@ impl Database {
     /// Garbage collection may reclaim them.
     pub fn released_bytes(&self) -> u64 {
         self.commit_state.lock().released
+    }
+
+    pub(super) fn take_requeued(&self) -> bool {
+        std::mem::take(&mut self.commit_state.lock().has_requeued)
     }
 
     /// Runs `body` in a transaction, retrying until it commits. After repeated conflicts the last
@@ -368,6 +375,7 @@ impl Database {
             if let Some(stats) = stats {
                 commit_state.stats = stats;
                 commit_state.released += delta.released;
+                commit_state.has_requeued |= delta.has_requeued;
                 commit_state.coverage.apply(&delta.coverage, &delta.distrusted);
             }
             if let Some(pending) = pending {

@@ -70,7 +70,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     let reasons =
         spec.retention().map_err(usage)?.reasons(&times, volume.clock.now(), &TimeZone::system());
     let now_s = volume.namespace.points.list().clock.seconds();
-    let is_held = |point: &RestorePoint| point.held || point.is_kept(now_s);
+    let is_held = |point: &RestorePoint| point.is_held(now_s);
     let unkept =
         points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !is_held(point));
     let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();

@@ -111,7 +111,7 @@ fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
 fn holds(volume: &Volume) -> Vec<Hold> {
     let points = volume.namespace.points.list();
     let now_s = points.clock.seconds();
-    let held = points.all.iter().rev().filter(|point| point.held || point.is_kept(now_s));
+    let held = points.all.iter().rev().filter(|point| point.is_held(now_s));
     let describe = |point: &RestorePoint| Hold {
         name: point.name(),
         time: rfc3339_rounded_up(point.created),

@@ -36,6 +36,12 @@ component! {
 }
 
 impl Catalog {
+    /// Returns whether a snapshot, a restore or a hold has queued an unreferenced content since the
+    /// last call. Unlike a written file's, such a content is not submitted to the scheduler.
+    pub(crate) fn take_requeued(&self) -> bool {
+        self.db.take_requeued()
+    }
+
     /// Commits new content for files, several hundred per transaction.
     ///
     /// Returns one flag per commit. The flag is false if the inode's version has changed, the inode

@@ -150,6 +150,7 @@ pub(crate) fn share_content(
     let row = QueueRecord::new(now);
     put_content(tx, root, before.as_ref(), &after)?;
     set_queue(tx, root, None, Some(&row));
+    tx.delta.has_requeued = true;
     index_pin(tx, root, (before.as_ref(), None), (Some(&after), Some(&row)));
     Ok(())
 }
@@ -174,6 +175,7 @@ pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>
             None => tx.db.row(&keys::of_cid(keys::QUEUE, root))?,
         };
         set_queue(tx, root, None, row.as_ref());
+        tx.delta.has_requeued |= now.is_some();
         index_pin(tx, root, (Some(&before), None), (Some(&after), row.as_ref()));
     }
     Ok(true)

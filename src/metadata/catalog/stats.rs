@@ -71,6 +71,8 @@ pub(crate) struct StatsDelta {
     pub touched: bool,
     /// Bytes of content that lost its last reference.
     pub released: u64,
+    /// An unreferenced content was queued, because a copy, a hold or a delta now refers to it.
+    pub has_requeued: bool,
 }
 
 impl StatsDelta {

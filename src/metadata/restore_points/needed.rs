@@ -23,7 +23,7 @@ use crate::types::{BackendId, Cid, Ino};
 pub(crate) enum Need<'n> {
     /// A listed restore point has it.
     Listed,
-    /// A point that is held for a limited time has it. Such a point is also listed.
+    /// A held point has it. Such a point is also listed.
     Held,
     /// The whole point of this backend has it.
     Whole(&'n BackendId),
@@ -43,7 +43,7 @@ fn needs_of<'p>(seeing: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
     if seeing.iter().any(|point| !point.is_unlisted) {
         needs.push(Need::Listed);
     }
-    if seeing.iter().any(|point| point.is_kept(now_s)) {
+    if seeing.iter().any(|point| point.is_held(now_s)) {
         needs.push(Need::Held);
     }
     for point in seeing {

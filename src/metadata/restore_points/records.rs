@@ -128,6 +128,11 @@ impl RestorePoint {
         self.kept_until_s > now_s
     }
 
+    /// Returns whether the user holds the point, or a mass change does at the mounted time `now_s`.
+    pub fn is_held(&self, now_s: u64) -> bool {
+        self.held || self.is_kept(now_s)
+    }
+
     pub fn whole_mark(&self, backend: &BackendId) -> Option<&WholeMark> {
         self.whole_on.iter().find(|mark| mark.backend == *backend)
     }

@@ -1,7 +1,7 @@
-//! Gives the versions in a point that is held for a week the backend copies that their policy asks for.
+//! Gives the unreferenced versions in held points the backend copies that their policy asks for.
 //!
-//! Such a hold is automatic, so unlike one of the user's it takes no references: those would download
-//! everything that was deleted, and count it in the status.
+//! The hold after a mass change takes no references: those would download everything that was deleted,
+//! and count it in the status. The user's hold takes none to a version that only a cache has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl HeldCopies {
         let shared = &self.shared;
         let points = shared.namespace.points.list();
         let now_s = points.clock.seconds();
-        let held = points.all.iter().filter(|point| point.is_kept(now_s));
+        let held = points.all.iter().filter(|point| point.is_held(now_s));
         let held: Vec<u64> = held.map(|point| point.number).collect();
         let is_running = self.pass.as_ref().is_some_and(|pass| !pass.is_finished());
         let is_writer = shared.registry.write_refusal().is_none() && !shared.registry.is_passive();

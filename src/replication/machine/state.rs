@@ -265,6 +265,9 @@ impl Machine {
         if seen_losses != losses || seen_epoch != epoch {
             self.request_sweep();
         }
+        if self.namespace.catalog.take_requeued() {
+            self.lanes.lock().request_scan(false);
+        }
         let done = self.plan_due();
         self.lanes.lock().planned();
         done?;

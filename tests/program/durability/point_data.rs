@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::replication::cache::cache;
 use crate::support::{Mount, Random, Volume, World, cannot_run, run, wait_until};
 
 const FILES: u64 = 8;
@@ -206,6 +207,49 @@ fn point_before_a_mass_change_gets_the_copies_of_its_policy() {
             assert!(fs::read(path).unwrap() == document(number), "{policy}");
         }
     }
+}
+
+#[test]
+fn held_and_restored_versions_are_replicated_at_once() {
+    for verb in ["hold", "restore"] {
+        let world = World::mountable();
+        let volume = world.volume(&["b"], "min=2,target=2");
+        let mount = volume.mount();
+        let point = delete_photos(&volume, &mount);
+        volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+
+        match verb {
+            "hold" => volume.cairn(&["snapshot", "hold", &point]).ok(),
+            _ => volume.cairn(&["restore", "photos", "--at", &point]).ok(),
+        };
+        wait_until("the versions have both copies", || {
+            let status = volume.status();
+            status["queue"]["pending"] == 0 && status["pins"]["at_target"] == FILES
+        });
+    }
+}
+
+#[test]
+fn held_version_that_only_a_cache_has_is_replicated() {
+    let world = World::mountable();
+    let volume = cache(&world, &["b"], "min=1,target=1,level=LOCAL_DURABILITY", "64MiB");
+    let mount = volume.mount();
+    volume.cairn(&["queue", "pause"]).ok();
+    fs::write(mount.path("photo"), photo(0)).unwrap();
+    let point = point_with(&mount, "photo", &photo(0));
+    fs::write(mount.path("photo"), photo(1)).unwrap();
+    point_with(&mount, "photo", &photo(1));
+
+    volume.cairn(&["queue", "resume"]).ok();
+    volume.cairn(&["snapshot", "hold", &point]).ok();
+    wait_until("the backend has both versions", || {
+        volume.cairn(&["--json", "simulate-loss", "b"]).json()["lost_versions"] == 1
+    });
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    mount.kill();
+
+    let (mount, _) = world.recover_without(&[], "b", "recovered").mount_apart(&["--read-only"]);
+    assert!(fs::read(mount.path(&format!(".restore-points/{point}/photo"))).unwrap() == photo(0));
 }
 
 #[test]

@@ -40,12 +40,7 @@ pub(super) fn blocks_taken(volume: &Volume<'_>) -> u64 {
 }
 
 /// Creates a volume in cache mode with `cairn init`.
-pub(super) fn cache<'w>(
-    world: &'w World,
-    backends: &[&str],
-    policy: &str,
-    size: &str,
-) -> Volume<'w> {
+pub fn cache<'w>(world: &'w World, backends: &[&str], policy: &str, size: &str) -> Volume<'w> {
     let volume = Volume { world, dir: world.path("volume") };
     let mut words = vec!["init", "--policy", policy, "--local-role", "cache", "--cache-size", size];
     let urls: Vec<String> = backends.iter().map(|name| world.backend_url(name)).collect();

@@ -1,7 +1,7 @@
 //! Policies, pins, repair, caching and garbage collection across backends.
 
 mod backend_admin;
-mod cache;
+pub mod cache;
 mod cache_verbs;
 mod cold_reads;
 mod degraded;
