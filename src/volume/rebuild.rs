@@ -19,7 +19,8 @@ use crate::config::{Config, Settings};
 use crate::content::{Profile, inline_block, is_self_contained};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{
-    ContentRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventRecord, Namespace, Note,
+    ContentRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError,
+    Namespace, Note,
 };
 use crate::replication::{
     BackendNote, BlockCheck, Conflict, Head, KeptPaths, LocalHistory, Recovered, ReplicationError,
@@ -386,6 +387,17 @@ pub(crate) fn note_backends(
             },
         };
         note.store(namespace, &spec.id).map_err(failed)?;
+        resume_draining(namespace, &spec.id).map_err(failed)?;
     }
     Ok(())
+}
+
+fn resume_draining(namespace: &Namespace, id: &BackendId) -> Result<(), MetadataError> {
+    if !namespace.facts.is_draining(id)? {
+        return Ok(());
+    }
+    let found = namespace.backend_records()?.into_iter().find(|(known, _)| known == id);
+    let mut record = found.map(|(_, record)| record).unwrap_or_default();
+    record.draining = true;
+    namespace.set_backend_record(id, Some(&record))
 }

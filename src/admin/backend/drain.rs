@@ -128,6 +128,7 @@ pub(crate) fn set_draining(
         backends.get(&id).map(|member| member.record.clone())
     };
     volume.namespace.set_backend_record(&id, record.as_ref()).map_err(failed)?;
+    volume.namespace.facts.note_draining(&id, !stop).map_err(failed)?;
     volume.namespace.engine().persist().map_err(failed)?;
     let detail = if stop { "drain stopped; the backend is in use again" } else { "" };
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);

@@ -7,15 +7,21 @@ use std::sync::Arc;
 
 use crate::metadata::database::Database;
 use crate::metadata::error::Result;
-use crate::types::Timestamp;
 use crate::types::macros::component;
+use crate::types::{BackendId, Timestamp};
 
 /// Exists if the volume has taken over a folder.
 const ADOPTED: &[u8] = b"X\0\0\0\0\0\0\0\0a";
+/// Followed by the id of a backend that is being drained.
+const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
 /// A Unix time after which no write was acknowledged without its replicas.
 const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
 /// That time is set this far ahead, so that most such writes need not change it.
 const LEAD_S: u64 = 10;
+
+fn draining_key(id: &BackendId) -> Vec<u8> {
+    [DRAINING, id.as_str().as_bytes()].concat()
+}
 
 component! {
     pub(crate) struct VolumeFacts(db: &Arc<Database>) {
@@ -34,6 +40,26 @@ impl VolumeFacts {
         }
         self.db.run(|tx| {
             tx.put(ADOPTED.to_vec(), &1u64);
+            Ok(())
+        })
+    }
+
+    pub fn is_draining(&self, id: &BackendId) -> Result<bool> {
+        Ok(self.db.row::<u64>(&draining_key(id))?.is_some())
+    }
+
+    /// A recovery that returned a drained backend to service would split the files between it and
+    /// its successor.
+    pub fn note_draining(&self, id: &BackendId, is_draining: bool) -> Result<()> {
+        if self.is_draining(id)? == is_draining {
+            return Ok(());
+        }
+        self.db.run(|tx| {
+            if is_draining {
+                tx.put(draining_key(id), &1u64);
+            } else {
+                tx.remove(draining_key(id));
+            }
             Ok(())
         })
     }

@@ -85,6 +85,26 @@ impl Drop for Stacked {
 }
 
 #[test]
+fn drained_backend_stays_drained_after_a_recovery() {
+    let world = World::mountable();
+    let volume = world.volume(&["old"], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("first"), "first").unwrap();
+    volume.cairn(&["backend", "add", &world.backend_url("new")]).ok();
+    volume.cairn(&["backend", "drain", "old", "--wait"]).ok();
+    mount.umount().ok();
+
+    let recovered = world.recover_without(&[], "new", "recovered");
+    let (mount, _) = recovered.mount_apart(&["--take-over"]);
+    write_files(&mount);
+    recovered.cairn(&["sync"]).ok();
+    let status = recovered.status();
+    let mut backends = status["safety"]["backends"].as_array().unwrap().iter();
+    let new = backends.find(|backend| backend["id"] == "new").unwrap();
+    assert_eq!(new["files"], status["pins"]["total"], "{status}");
+}
+
+#[test]
 fn stacked_filesystem_is_no_second_disk() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("only root mounts overlays and loop images");
