@@ -310,7 +310,7 @@ class Site:
 
     def lag(self):
         """Limits the uploads to one backend, which then gets metadata long before data."""
-        store = self.random.choice(self.members())
+        store = self.random.choice(self.members() or self.stores[-1:])
         if self.faults.keys().isdisjoint([store.name, store.disk, ("lag", store.name), self.machine.disk]):
             self.note(f"  of {store.name}")
             if self.command("backend", "set", store.name, "bandwidth=150KiB").returncode == 0:
