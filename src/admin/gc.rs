@@ -66,7 +66,7 @@ pub(crate) fn gc(
     let removed_restore_points = match (request.no_grace, request.abandon_whole) {
         (false, _) => 0,
         (true, false) => keeper.remove_all()?,
-        // What has filled the backend may be the very damage that a hold can undo.
+        // A mass change may have filled the backend, so the point before it must stay.
         (true, true) => keeper.remove_all_but_holds()?,
     };
     if run {
