@@ -418,7 +418,8 @@ impl<'w> Soak<'w> {
         if self.is_encrypted {
             recover.args(["--identity", IDENTITY]);
         }
-        run(recover, Duration::from_mins(2)).ok();
+        // Some cycles acknowledge writes that the first backend does not have yet.
+        run(recover, Duration::from_mins(2)).recovered();
         run(self.mount_command(Level::Local), Duration::from_mins(1)).ok();
         let at = self.at();
         for writer in &mut self.writers {
