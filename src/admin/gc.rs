@@ -161,13 +161,7 @@ fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<Coll
         let point_before = newest_point();
         volume.vfs.restore_points.finish().map_err(failed)?;
         if let Some(pass) = collector.collect()? {
-            let sum = total.get_or_insert_default();
-            sum.blocks_removed += pass.blocks_removed;
-            sum.bytes_removed += pass.bytes_removed;
-            sum.segments_removed += pass.segments_removed;
-            sum.bytes_freed += pass.bytes_freed;
-            sum.bytes_moved += pass.bytes_moved;
-            sum.more = pass.more;
+            total = Some(total.unwrap_or_default().followed_by(pass));
             if !pass.more {
                 break;
             }

@@ -88,6 +88,7 @@ fn version_row(version: &PathVersion) -> Vec<String> {
         (Some(_), _) if !version.restorable => "no longer stored",
         (Some(cid), _) => cid,
         (None, "file") => "empty",
+        (None, _) if version.incomplete => "directory; some files may no longer be stored",
         (None, kind) => kind,
     };
     vec![

@@ -71,6 +71,7 @@ pub(crate) use self::history::{
 pub(crate) use self::history_data::evacuation::{Evacuation, VersionTally};
 pub(crate) use self::history_data::held::HeldCopies;
 pub(crate) use self::history_data::retention::Retention;
+pub(crate) use self::history_data::sole_copies::SoleCopies;
 pub(crate) use self::history_data::whole::{WHOLE_POINT_ALARM, WholePoints};
 #[cfg(any(test, fuzzing))]
 pub use self::journal::fuzz::fuzz_journal;

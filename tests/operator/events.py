@@ -137,10 +137,6 @@ class Site:
     def is_impeded(self, store):
         return not self.faults.keys().isdisjoint([store.name, store.disk, ("lag", store.name)])
 
-    def may_be_unreadable(self, state):
-        """A cache keeps the versions of automatic points only while it has room."""
-        return bool(self.faults) or (self.config["cache"] and not state.is_pinned)
-
     def check_saved_states(self, count):
         """What is listed has the bytes that it had. Reading is too slow while a line is limited."""
         if "line" in self.faults or (self.config["cache"] and self.faults):
@@ -152,14 +148,15 @@ class Site:
             paths.append(f".restore-points/{newest}")
         with self.writers.paused():
             for path in dict.fromkeys(paths):
-                self.saved.check_unless_expired(path, self.may_be_unreadable)
-        if not self.has_destroyed_data and not self.config["cache"]:
+                self.saved.check_unless_expired(path, may_be_unreadable=bool(self.faults))
+        if not self.has_destroyed_data:
             self.check_versions(f"data/model/overwritten{self.random.randrange(programs.Model.SLOTS)}")
 
     def check_versions(self, path):
         """A version whose record has expired can still be read for a while, but no longer restored."""
         versions = json.loads(self.machine.cairn("--json", "versions", path))["versions"]
         lost = [one["at"]["name"] for one in versions if one["kind"] == "file" and not one["restorable"]]
+        lost = [name for name in lost if not self.saved.has_left_list(f".restore-points/{name}")]
         require(not lost, f"{lost} are listed, but cannot restore {path}")
 
     def is_possible(self, event):
@@ -276,16 +273,15 @@ class Site:
     def hold(self):
         name = self.saved.newest_point()
         if name and name != self.point_of_lost_machine:
-            state = self.saved.check(f".restore-points/{name}", self.may_be_unreadable)
-            is_sound = not any(isinstance(digest, OSError) for digest in state.files.values())
-            if is_sound and not self.config["cache"]:
+            state = self.saved.check(f".restore-points/{name}", may_be_unreadable=bool(self.faults))
+            if not any(isinstance(digest, OSError) for digest in state.files.values()):
                 self.machine.cairn("snapshot", "hold", name)
                 state.is_pinned = True
 
     def snapshot(self):
         name = f"saved-{self.saved.checks}"
         if self.command("snapshot", "create", name).returncode == 0:
-            self.saved.check(f".snapshots/{name}", lambda _: False).is_pinned = True
+            self.saved.check(f".snapshots/{name}", may_be_unreadable=False).is_pinned = True
 
     def pass_days(self):
         days = self.random.choice([1, 3, 12, 40])

@@ -89,8 +89,18 @@ class SavedStates:
         names = [name for name in os.listdir(folder) if name.startswith("auto-")] if folder.exists() else []
         return max(names, key=lambda name: int(name.partition("-")[2]), default=None)
 
+    def is_listed(self, path):
+        folder, name = os.path.split(self.mountpoint / path)
+        return os.path.exists(folder) and name in os.listdir(folder)
+
+    def has_left_list(self, path):
+        """A point leaves the list when it expires, and when a full disk has no space for its data."""
+        if self.is_listed(path):
+            time.sleep(LISTING_DELAY)
+        return not self.is_listed(path)
+
     def listed(self):
-        gone = [path for path in self.states if not (self.mountpoint / path).exists()]
+        gone = [path for path in self.states if not self.is_listed(path)]
         for path in gone:
             require(not self.states.pop(path).is_replicated, f"{path} was held, but is no longer listed")
         return sorted(self.states)
@@ -102,7 +112,7 @@ class SavedStates:
         require(found.keys() == state.files.keys(), f"the names in {path} have changed: {found.keys() ^ state.files.keys()}")
         for name, digest in found.items():
             if isinstance(digest, OSError):
-                require(state.is_excused or may_be_unreadable(state), f"{path} is listed, but {name} gives: {digest}")
+                require(state.is_excused or may_be_unreadable, f"{path} is listed, but {name} gives: {digest}")
             else:
                 known = state.files[name]
                 require(isinstance(known, OSError) or known == digest, f"{name} in {path} has other bytes than before")
@@ -116,8 +126,7 @@ class SavedStates:
             self.check(path, may_be_unreadable)
         except Violation:
             is_pinned = path in self.states and self.states[path].is_pinned
-            time.sleep(LISTING_DELAY)
-            if is_pinned or (self.mountpoint / path).exists():
+            if is_pinned or not self.has_left_list(path):
                 raise
 
     def note_ok(self):

@@ -128,6 +128,11 @@ impl State {
         [folder, self.name.as_bytes()].into_iter().chain(below).collect::<Vec<_>>().join(&b'/')
     }
 
+    /// Returns whether the state is a restore point that has lost some of its files.
+    pub fn is_incomplete(&self) -> bool {
+        matches!(&self.source, Source::Point(point) if point.is_incomplete)
+    }
+
     pub fn moment(&self) -> Moment {
         let format = match self.source {
             Source::Current => rfc3339,

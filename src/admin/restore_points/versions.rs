@@ -62,6 +62,7 @@ fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<P
         modified: inode.map(|inode| rfc3339(inode.mtime)),
         cid: root.map(|root| root.to_string()),
         restorable: inode.is_some() && !is_lost,
+        incomplete: state.is_incomplete() && node.is_some_and(TreeNode::is_directory),
     })
 }
 

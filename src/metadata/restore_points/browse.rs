@@ -53,13 +53,15 @@ fn name_in(folder: Ino, point: &RestorePoint) -> String {
     }
 }
 
-/// Returns the points that `folder` lists. Of those that share a name, it has the first.
+/// Returns the points that `folder` lists. Of those that share a name, it has the first. One that is
+/// incomplete can still be entered by its name.
 fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint> {
     let mut seconds = HashSet::new();
     points
         .all
         .iter()
         .filter(move |point| folder == Ino::RESTORE_POINTS || seconds.insert(point.created.seconds))
+        .filter(|point| !point.is_incomplete || point.held)
 }
 
 /// Moves the inode numbers in the value of the live row `key` into `slot`, below `folder`.

@@ -4,6 +4,7 @@
 //! versions from then on. The second adds the files that had uncommitted data at that moment, and
 //! makes the point visible. A crash in between leaves only versions that no point sees.
 
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use super::capture::replace_version;
@@ -16,8 +17,8 @@ use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::keys;
 use crate::metadata::records::encode;
-use crate::types::Timestamp;
 use crate::types::macros::component;
+use crate::types::{Cid, Timestamp};
 
 /// Maximum number of points, all of which are held in memory.
 const MAX_POINTS: usize = 20_000;
@@ -133,6 +134,35 @@ impl RestorePoints {
         })
     }
 
+    /// Sets [`RestorePoint::is_incomplete`] on the listed points that have any of these contents.
+    /// Returns the names of those that were complete until now.
+    pub fn mark_incomplete(&self, lost: &HashSet<Cid>) -> Result<Vec<String>> {
+        let mut numbers = BTreeSet::new();
+        self.versions.each_seen_version::<MetadataError>(&mut |version| {
+            if lost.contains(&version.root) {
+                let listed = version.seeing.iter().filter(|point| !point.is_unlisted);
+                numbers.extend(listed.map(|point| point.number));
+            }
+            Ok(())
+        })?;
+
+        self.db.edit_points(|tx, points, _| {
+            if let Some(unfinished) = &mut points.unfinished {
+                unfinished.is_incomplete |= numbers.contains(&unfinished.number);
+            }
+
+            let mut names = Vec::new();
+            for point in &mut points.all {
+                if numbers.contains(&point.number) && !point.is_incomplete {
+                    point.is_incomplete = true;
+                    put_point(tx, point)?;
+                    names.push(point.name());
+                }
+            }
+            Ok(names)
+        })
+    }
+
     /// Stores the clock by which points age, if one can expire. A crash sets it back to the last
     /// call, so that points stay longer.
     pub fn save_mounted_time(&self) -> Result<()> {
@@ -225,10 +255,8 @@ impl RestorePoints {
             self.versions.request_sweep();
         }
         self.db.edit_points(|tx, points, _| {
-            points
-                .unfinished
-                .take_if(|one| one.number == point.number)
-                .ok_or(MetadataError::NotFound)?;
+            let begun = points.unfinished.take_if(|one| one.number == point.number);
+            point.is_incomplete = begun.ok_or(MetadataError::NotFound)?.is_incomplete;
             if let Some(previous) = points.all.last_mut().filter(|previous| previous.end.is_none())
                 && !point.is_unlisted
             {

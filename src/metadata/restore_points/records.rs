@@ -95,6 +95,9 @@ pub(crate) struct RestorePoint {
     /// A mass change that followed it has been reported, or was intended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_judged: bool,
+    /// The local store had no space for the only copy of one of its files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
     /// Users do not see it, and it keeps data only for the backends in `whole_on` and `goal_of`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unlisted: bool,

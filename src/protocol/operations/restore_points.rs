@@ -116,6 +116,9 @@ pub(crate) struct PathVersion {
     pub cid: Option<String>,
     /// False if the content is no longer stored, or the path did not exist.
     pub restorable: bool,
+    /// The path is a directory, and the restore point has lost some files, which may be in it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
 }
 
 /// The response to [`ListVersions`].

@@ -1,18 +1,13 @@
 //! Finds the versions in restore points that depend on some locations, and copies them elsewhere.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use super::rounds::{Round, copy_in_rounds, one_backend_for};
 use super::upload::upload;
 use crate::metadata::{ContentRecord, MetadataError, Need};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::Candidate;
-use crate::replication::machine::{DomainSet, Places, Wanted, choose};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
-
-/// Contents that one round copies. Each round reads all versions.
-const ROUND: usize = 8192;
 
 /// A number of earlier versions of files, and their size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -71,62 +66,32 @@ impl<'e> Evacuation<'e> {
     /// Copies the versions that no other backend has off `from`, preferably to `successor`. Without
     /// any backend that takes them, they go to the local store. Returns what only `from` still has.
     pub fn run(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
-        loop {
-            let round = self.plan(from, successor)?;
-            let planned: usize = round.values().map(BTreeSet::len).sum();
-
-            let mut copied = 0;
-            for (destination, roots) in round {
-                copied += self.copy(&destination, &Vec::from_iter(roots))?;
-            }
-            if planned < ROUND || copied == 0 {
-                return Ok(self.only_at(std::slice::from_ref(from))?);
-            }
-        }
+        copy_in_rounds(|| self.plan(from, successor), |to, roots| self.copy(to, roots))?;
+        Ok(self.only_at(std::slice::from_ref(from))?)
     }
 
-    /// Returns the next contents to copy, by destination.
     fn plan(
         &self,
         from: &BackendId,
         successor: Option<&BackendId>,
-    ) -> Result<BTreeMap<BackendId, BTreeSet<Cid>>> {
+    ) -> Result<Round, MetadataError> {
         let places = self.shared.registry.places();
         let is_readable = places.get(from).is_some_and(|place| place.readable);
 
-        let mut round: BTreeMap<BackendId, BTreeSet<Cid>> = BTreeMap::new();
-        let mut planned = 0;
+        let mut round = Round::default();
         self.each_version_at(std::slice::from_ref(from), &mut |root, record| {
             let is_elsewhere = places.lasting_holders(record).any(|place| place.id != *from);
-            if planned == ROUND || is_elsewhere || !(is_readable || record.is_here()) {
+            if round.is_full() || is_elsewhere || !(is_readable || record.is_here()) {
                 return;
             }
-            if let Some(destination) = self.destination(&places, root, record, successor) {
-                planned += usize::from(round.entry(destination).or_default().insert(*root));
+
+            let backend = one_backend_for(self.shared, &places, root, record, successor);
+            let local = places.local_replica().filter(|_| !record.is_here());
+            if let Some(number) = backend.or(local) {
+                round.add(&places.all[number].id, root);
             }
         })?;
         Ok(round)
-    }
-
-    fn destination(
-        &self,
-        places: &Places,
-        root: &Cid,
-        record: &ContentRecord,
-        successor: Option<&BackendId>,
-    ) -> Option<BackendId> {
-        let wanted = Wanted {
-            root,
-            bytes: record.stored_bytes(),
-            policy: &self.shared.machine.policy_of(record),
-            copies: 1,
-            tier: None,
-            successor: successor.and_then(|id| places.number(id)),
-            untimely: &[],
-        };
-        let backend = choose(&wanted, &DomainSet::default(), &[], places).selected.first().copied();
-        let local = places.local_replica().filter(|_| !record.is_here());
-        backend.or(local).map(|number| places.all[number].id.clone())
     }
 
     /// Returns the number of contents that were copied.

@@ -3,11 +3,12 @@
 //! The hold after a mass change takes no references: those would download everything that was deleted,
 //! and count it in the status. The user's hold takes none to a version that only a cache has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::rounds::{Round, copy_in_rounds};
 use super::upload::upload;
 use crate::metadata::{ContentRecord, MetadataError, Need};
 use crate::replication::error::{ReplicationError, Result};
@@ -17,8 +18,6 @@ use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::types::{BackendId, Cid};
 
-/// Copies that one round makes. Each round reads all versions.
-const ROUND: usize = 8192;
 /// The longest time between two passes while a point is held.
 const INTERVAL: Duration = Duration::from_hours(1);
 
@@ -77,29 +76,16 @@ impl HeldCopies {
 }
 
 fn run_pass(shared: &Shared) -> Result<()> {
-    loop {
-        let round = plan(shared)?;
-        let planned: usize = round.values().map(BTreeSet::len).sum();
-
-        let mut copied = 0;
-        for (destination, roots) in round {
-            copied += upload(shared, &destination, &Vec::from_iter(roots))?;
-        }
-        if planned < ROUND || copied == 0 {
-            return Ok(());
-        }
-    }
+    copy_in_rounds(|| plan(shared), |to, roots| upload(shared, to, roots))
 }
 
-/// Returns the next contents to copy, by destination.
-fn plan(shared: &Shared) -> Result<BTreeMap<BackendId, BTreeSet<Cid>>, MetadataError> {
+fn plan(shared: &Shared) -> Result<Round, MetadataError> {
     let places = shared.registry.places();
     let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
-    let mut round: BTreeMap<BackendId, BTreeSet<Cid>> = BTreeMap::new();
-    let mut planned = 0;
+    let mut round = Round::default();
 
     shared.namespace.needed.each_in_points(&mut |root, needs| {
-        if planned >= ROUND || !needs.contains(&Need::Held) {
+        if round.is_full() || !needs.contains(&Need::Held) {
             return Ok(());
         }
         let Some(record) = shared.namespace.content(root)?.filter(|record| record.refs == 0) else {
@@ -111,8 +97,7 @@ fn plan(shared: &Shared) -> Result<BTreeMap<BackendId, BTreeSet<Cid>>, MetadataE
         let destinations = destinations(shared, &places, root, &record);
         if !destinations.is_empty() && (has_source() || is_cached()) {
             for number in destinations {
-                let id = places.all[number].id.clone();
-                planned += usize::from(round.entry(id).or_default().insert(*root));
+                round.add(&places.all[number].id, root);
             }
         }
         Ok::<(), MetadataError>(())

@@ -71,6 +71,20 @@ pub struct CollectReport {
     pub more: bool,
 }
 
+impl CollectReport {
+    /// Returns the totals of this pass and the next.
+    pub(crate) fn followed_by(self, next: Self) -> Self {
+        Self {
+            blocks_removed: self.blocks_removed + next.blocks_removed,
+            bytes_removed: self.bytes_removed + next.bytes_removed,
+            segments_removed: self.segments_removed + next.segments_removed,
+            bytes_freed: self.bytes_freed + next.bytes_freed,
+            bytes_moved: self.bytes_moved + next.bytes_moved,
+            more: next.more,
+        }
+    }
+}
+
 /// Totals of the index entries in one segment.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SegmentUsage {

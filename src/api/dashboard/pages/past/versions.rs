@@ -39,6 +39,7 @@ fn table(view: &View, path: &[u8], found: &Versions) -> Markup {
                             @match &version.cid {
                                 Some(_) if !version.restorable => (badge("bad", "no longer stored")),
                                 Some(id) => (cid(id)),
+                                None if version.incomplete => (badge("warn", "some files may no longer be stored")),
                                 None => (version.kind),
                             }
                         }))

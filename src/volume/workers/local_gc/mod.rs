@@ -12,37 +12,44 @@
 //! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
 //! unknown, so no block is provably dead.
 //!
-//! Unreferenced content that a restore point needs and that no reachable backend has is kept, unless
-//! the disk is nearly full. The row of a content stays for as long as any backend must keep it.
+//! `versions` selects the unreferenced contents that stay for restore points. The row of a content
+//! stays for as long as any backend must keep it.
+
+mod versions;
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use self::versions::{Attempt, Selection, Selector, Space};
 use super::overdue;
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::ContentError;
 use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
 use crate::replication::machine::apart;
 use crate::replication::{
-    Checkpointer, Events, Evictor, Mark, Replicator, Retention, staged_files,
+    Checkpointer, Events, Evictor, Mark, Replicator, Retention, SoleCopies, staged_files,
 };
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
-use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
+use crate::store::{CollectReport, LocalStore, MarkSet, StoreError, StoreUsage};
 use crate::telemetry;
 use crate::types::error::{Error, Result, failed};
-use crate::types::{BackendId, ByteSize, Cid, Timestamp};
+use crate::types::{BackendId, ByteSize, Cid, Timestamp, counted};
 use crate::volume::handle::Volume;
 
 /// Number of content rows examined per batch.
 const REMOVE_BATCH: usize = 1024;
 /// Maximum number of unreferenced local pins that one pass considers while restore points exist.
 const MAX_CANDIDATES: usize = 200_000;
-/// The earlier versions in a cache may take at most this part of it.
+/// The earlier versions in a full cache may take at most this part of it.
 const CACHE_DIVISOR: u64 = 4;
+/// How long a full disk or cache waits for the upload of the versions that only it has. The wait must
+/// end even while the upload progresses, because programs cannot write meanwhile.
+const UPLOAD_PATIENCE: Duration = Duration::from_secs(15);
 /// Memory limit of the set of needed rows. Beyond that, some others stay too.
 const NEEDED_ROWS_BYTES: u64 = 8 << 20;
 /// How often the worker checks whether a pass is due.
@@ -62,6 +69,11 @@ fn trash_retention_s(config: &ReplicationConfig) -> i64 {
     i64::try_from(passes.saturating_add(7 * 86_400)).unwrap_or(i64::MAX)
 }
 
+/// Returns the free space below which a disk is nearly full: a tenth of it, and at most 1 GiB.
+fn low_space_bytes(usage: &StoreUsage) -> u64 {
+    (usage.capacity_bytes / 10).min(1 << 30)
+}
+
 /// The garbage collector of the local store.
 pub(crate) struct Collector {
     namespace: Arc<Namespace>,
@@ -76,6 +88,9 @@ pub(crate) struct Collector {
     interval: Duration,
     bytes: u64,
     upkeep: Arc<RwLock<Upkeep>>,
+    sole_copies: SoleCopies,
+    /// The last pass has kept more sole copies than their share.
+    is_crowded: AtomicBool,
 }
 
 /// The result of the mark phase.
@@ -83,6 +98,14 @@ struct Marked {
     live: MarkSet,
     /// The unreferenced pins whose local replica may be dropped, or `None` for all of them.
     droppable: Option<HashSet<Cid>>,
+    versions: Selection,
+}
+
+/// The result of a pass.
+struct Pass {
+    report: CollectReport,
+    /// It has spared sole copies for which there was no space.
+    needs_second_pass: bool,
 }
 
 /// The reason that marking stopped early.
@@ -125,6 +148,8 @@ impl Collector {
             interval: Duration::from_secs(config.collect_interval_s.max(1)),
             bytes: config.collect_bytes.0.max(1),
             upkeep: Arc::clone(&volume.upkeep),
+            sole_copies: SoleCopies::new(&volume.replicator),
+            is_crowded: AtomicBool::new(false),
         }
     }
 
@@ -230,37 +255,51 @@ impl Collector {
         self.store.excess().is_ok_and(|excess| excess > 0)
     }
 
-    /// Returns whether eviction is blocked although no file waits for a backend. It takes only
-    /// referenced contents, so the cause may be earlier versions that were read or kept.
+    /// Returns whether eviction is blocked, and earlier versions that were read or kept may be the
+    /// cause. It takes only referenced contents.
     fn is_cache_stuck_with_garbage(&self) -> bool {
         let cache = self.evictor.state();
-        cache.stuck && cache.waits_for_copies_bytes == 0 && cache.waits_for_proof_bytes == 0
+        let has_waiting_files = cache.waits_for_copies_bytes > 0 || cache.waits_for_proof_bytes > 0;
+        cache.stuck && (!has_waiting_files || self.is_crowded.load(Ordering::Relaxed))
     }
 
-    /// Returns whether free space is below a threshold, or the garbage has reached it. The
-    /// threshold is a tenth of the disk, at most 1 GiB.
+    /// Returns whether free space is below [`low_space_bytes`], or the garbage has reached that.
     fn is_low_on_space(&self, garbage_bytes: u64) -> bool {
         self.store.usage().is_ok_and(|usage| {
-            let low_space_bytes = (usage.capacity_bytes / 10).min(1 << 30);
-            usage.available_bytes < low_space_bytes || garbage_bytes >= low_space_bytes
+            let threshold = low_space_bytes(&usage);
+            usage.available_bytes < threshold || garbage_bytes >= threshold
         })
     }
 
-    /// Runs one pass. Returns `None` if a long-running operation blocks collection or shutdown has
-    /// begun.
+    /// Collects the garbage. Returns `None` if a long-running operation blocks collection or shutdown
+    /// has begun.
     pub fn collect(&self) -> Result<Option<CollectReport>> {
+        let Some(first) = self.run_pass(Attempt::First)? else { return Ok(None) };
+        if !first.needs_second_pass {
+            return Ok(Some(first.report));
+        }
+
+        self.sole_copies.upload_within(UPLOAD_PATIENCE).map_err(failed)?;
+        Ok(Some(match self.run_pass(Attempt::Last)? {
+            Some(second) => first.report.followed_by(second.report),
+            None => CollectReport { more: true, ..first.report },
+        }))
+    }
+
+    fn run_pass(&self, attempt: Attempt) -> Result<Option<Pass>> {
         // The space reserve is left for the user's deletions. A pass starts by itself when space runs
         // low, so the program that is filling the disk would take whatever was released here.
         let _reclaiming = self.namespace.engine().reclaiming();
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("daemon.collect.begun");
-        let Marked { live: marks, droppable } = match self.mark() {
+        let Marked { live: marks, droppable, versions } = match self.mark(attempt) {
             Ok(marked) => marked,
             Err(Stop::Shutdown) => return Ok(None),
             Err(Stop::Failed(failure)) => return Err(failure),
         };
         failpoint::reach("daemon.collect.marked");
+        self.mark_incomplete_points(&versions.lost)?;
         self.checkpointer.write_local().map_err(failed)?;
         failpoint::reach("daemon.collect.checkpointed");
         self.remove_rows(droppable.as_ref())?;
@@ -272,12 +311,46 @@ impl Collector {
         let mut persist =
             || self.namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
         let named = || staged_files(&self.namespace);
-        collection.run(&live, &named, &mut persist).map(Some).map_err(failed)
+        let report = collection.run(&live, &named, &mut persist).map_err(failed)?;
+
+        self.is_crowded.store(versions.is_crowded, Ordering::Relaxed);
+        if versions.is_crowded && !versions.needs_second_pass {
+            self.sole_copies.start().map_err(failed)?;
+        }
+        Ok(Some(Pass { report, needs_second_pass: versions.needs_second_pass }))
+    }
+
+    /// Takes the points that are about to lose these contents off the list, and reports that.
+    fn mark_incomplete_points(&self, lost: &HashSet<Cid>) -> Result<()> {
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let names = self.namespace.points.mark_incomplete(lost).map_err(failed)?;
+        let points = match names.as_slice() {
+            [] => return Ok(()),
+            [only] => format!("restore point {only} is"),
+            [first, .., last] => {
+                format!("{} restore points from {first} to {last} are", names.len())
+            }
+        };
+
+        let detail = format!(
+            "{points} incomplete: there was no space left for {}, and no backend had a copy",
+            counted(lost.len() as u64, "earlier version", "earlier versions")
+        );
+        tracing::warn!("{detail}");
+        self.events.emit_at(
+            EventKind::BlockCollected,
+            &BackendId::local(),
+            "restore points",
+            &detail,
+        );
+        Ok(())
     }
 
     /// Returns the number and total size of the unreferenced blocks in the local store.
     pub fn survey(&self) -> Result<(u64, u64)> {
-        match self.mark() {
+        match self.mark(Attempt::First) {
             Ok(marked) => self.store.unreferenced(&|id| marked.live.contains(id)).map_err(failed),
             Err(Stop::Shutdown) => Ok((0, 0)),
             Err(Stop::Failed(failure)) => Err(failure),
@@ -286,7 +359,7 @@ impl Collector {
 
     /// Marks every block reachable from a referenced pin, from the base of a staged file, or from
     /// content that a restore point needs here.
-    fn mark(&self) -> Result<Marked, Stop> {
+    fn mark(&self, attempt: Attempt) -> Result<Marked, Stop> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
         // A staged file's base is normally its inode's content. Mark it anyway in case they differ.
@@ -298,9 +371,8 @@ impl Collector {
                 self.mark_content(&mut mark, &base, record.map_err(failed)?.as_ref())?;
             }
         }
-        let keeps_versions =
-            self.namespace.points.list().newest().is_some() && !self.is_low_on_space(0);
-        let mut droppable = keeps_versions.then(HashSet::new);
+        let has_points = self.namespace.points.list().newest().is_some();
+        let mut droppable = has_points.then(HashSet::new);
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
             match droppable.as_mut().filter(|_| record.refs == 0 && self.is_local(root, record)) {
@@ -316,13 +388,17 @@ impl Collector {
         });
         scanned.map_err(failed)?;
         outcome?;
-        if let Some(droppable) = &mut droppable {
-            self.keep_versions(&mut mark, droppable)?;
-        }
+        let versions = match &mut droppable {
+            Some(droppable) if !droppable.is_empty() => {
+                let keep = &mut |root: &Cid| self.mark_local_blocks(&mut mark, root);
+                self.selector(attempt)?.select(droppable, keep)?
+            }
+            _ => Selection::default(),
+        };
         if mark.is_full() {
             tracing::warn!("the mark set is full; some garbage will not be reclaimed");
         }
-        Ok(Marked { live: mark.into_marks(), droppable })
+        Ok(Marked { live: mark.into_marks(), droppable, versions })
     }
 
     fn retention(&self) -> Retention<'_> {
@@ -336,33 +412,29 @@ impl Collector {
         record.is_here() || !matches!(self.store.locate(root), Ok(None))
     }
 
-    /// Marks the versions that stay in the local store, and takes them out of `droppable`.
-    fn keep_versions(&self, mark: &mut Mark, droppable: &mut HashSet<Cid>) -> Result<(), Stop> {
-        if droppable.is_empty() {
-            return Ok(());
-        }
-        let retention = self.retention();
-        let cache_bytes = self.store.lasting_bytes().map_err(failed)?;
-        let mut room = cache_bytes.map_or(u64::MAX, |bytes| bytes / CACHE_DIVISOR);
+    fn selector(&self, attempt: Attempt) -> Result<Selector<'_>> {
+        let usage = self.store.usage().map_err(failed)?;
+        let spare_bytes = usage.available_bytes.checked_sub(low_space_bytes(&usage));
+        let cache_share =
+            self.store.lasting_bytes().map_err(failed)?.map(|all| all / CACHE_DIVISOR);
 
-        self.namespace.needed.each_in_points(&mut |root, needs| {
-            if !droppable.contains(root) {
-                return Ok(());
+        let space = match (spare_bytes, cache_share) {
+            (None, _) => Space { budget_bytes: 0, upload_bytes: 0, is_exhausted: true },
+            (Some(spare_bytes), None) => {
+                Space { budget_bytes: u64::MAX, upload_bytes: spare_bytes, is_exhausted: false }
             }
-            let Some(record) = self.namespace.content(root)? else { return Ok(()) };
-            // A version that is stored as deltas is rebuilt when it is needed.
-            let is_delta =
-                !record.is_here() && self.namespace.deltas.version_delta(root)?.is_some();
-            if is_delta
-                || record.stored_bytes() > room
-                || !retention.is_kept_locally(&record, needs)
-            {
-                return Ok(());
-            }
-
-            room -= record.stored_bytes();
-            droppable.remove(root);
-            self.mark_local_blocks(mark, root)
+            (Some(spare_bytes), Some(share)) => Space {
+                budget_bytes: share,
+                upload_bytes: share.min(spare_bytes),
+                is_exhausted: self.evictor.state().stuck,
+            },
+        };
+        Ok(Selector {
+            namespace: &self.namespace,
+            retention: self.retention(),
+            sole_copies: &self.sole_copies,
+            space,
+            attempt,
         })
     }
 

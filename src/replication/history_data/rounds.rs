@@ -1,0 +1,70 @@
+//! Copies any number of versions in bounded memory, one round at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::metadata::{ContentRecord, MetadataError};
+use crate::replication::error::Result;
+use crate::replication::machine::{DomainSet, Places, Wanted, choose};
+use crate::replication::shared::Shared;
+use crate::types::{BackendId, Cid};
+
+/// Copies that one round makes. Planning a round reads all versions.
+const COPIES: usize = 8192;
+
+/// The next contents to copy, by destination.
+#[derive(Default)]
+pub(super) struct Round {
+    roots: BTreeMap<BackendId, BTreeSet<Cid>>,
+    copies: usize,
+}
+
+impl Round {
+    pub fn is_full(&self) -> bool {
+        self.copies >= COPIES
+    }
+
+    pub fn add(&mut self, destination: &BackendId, root: &Cid) {
+        let is_new = self.roots.entry(destination.clone()).or_default().insert(*root);
+        self.copies += usize::from(is_new);
+    }
+}
+
+/// Plans and runs rounds until one has room to spare or makes no progress. `copy` returns the number
+/// of contents that it has copied.
+pub(super) fn copy_in_rounds(
+    plan: impl Fn() -> Result<Round, MetadataError>,
+    copy: impl Fn(&BackendId, &[Cid]) -> Result<usize>,
+) -> Result<()> {
+    loop {
+        let round = plan()?;
+        let is_last = !round.is_full();
+
+        let mut copied = 0;
+        for (destination, roots) in round.roots {
+            copied += copy(&destination, &Vec::from_iter(roots))?;
+        }
+        if is_last || copied == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the number of the backend that would get the only copy of a content.
+pub(super) fn one_backend_for(
+    shared: &Shared,
+    places: &Places,
+    root: &Cid,
+    record: &ContentRecord,
+    preferred: Option<&BackendId>,
+) -> Option<usize> {
+    let wanted = Wanted {
+        root,
+        bytes: record.stored_bytes(),
+        policy: &shared.machine.policy_of(record),
+        copies: 1,
+        tier: None,
+        successor: preferred.and_then(|id| places.number(id)),
+        untimely: &[],
+    };
+    choose(&wanted, &DomainSet::default(), &[], places).selected.first().copied()
+}

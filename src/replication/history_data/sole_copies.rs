@@ -1,0 +1,127 @@
+//! Uploads the versions of listed points that only the local store has, when that runs out of space.
+//!
+//! A version that was superseded before its upload has left the replication queue. Uploading every
+//! such version would multiply the traffic of a busy file, so it stays local while there is space.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::rounds::{Round, copy_in_rounds, one_backend_for};
+use super::upload::upload;
+use crate::metadata::{ContentRecord, MetadataError, Need};
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::Places;
+use crate::replication::replicator::Replicator;
+use crate::replication::shared::Shared;
+use crate::runtime::Worker;
+use crate::types::Cid;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Runs the uploads in the background, one pass at a time.
+pub(crate) struct SoleCopies {
+    shared: Arc<Shared>,
+    pass: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl SoleCopies {
+    pub fn new(replicator: &Replicator) -> Self {
+        Self { shared: Arc::clone(&replicator.shared), pass: Mutex::default() }
+    }
+
+    /// Returns whether a listed point would lose this content with its local blocks.
+    pub fn is_sole_copy(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+        needs: &[Need<'_>],
+    ) -> Result<bool, MetadataError> {
+        is_sole_copy(&self.shared, root, record, needs)
+    }
+
+    /// Returns whether any backend would take a content now.
+    pub fn can_upload(&self, root: &Cid, record: &ContentRecord) -> bool {
+        destination(&self.shared, &self.shared.registry.places(), root, record).is_some()
+    }
+
+    /// Starts a pass. Returns false if one is already running.
+    pub fn start(&self) -> std::io::Result<bool> {
+        if self.is_running() {
+            return Ok(false);
+        }
+
+        let shared = Arc::clone(&self.shared);
+        let work = move || match copy_in_rounds(
+            || plan(&shared),
+            |to, roots| upload(&shared, to, roots),
+        ) {
+            Ok(()) | Err(ReplicationError::ShuttingDown) => {}
+            Err(error) => tracing::warn!(%error, "cannot upload the data of the restore points"),
+        };
+        *self.pass.lock() = Some(Worker::new("cairn-versions").spawn(work)?);
+        Ok(true)
+    }
+
+    /// Waits for a pass that starts after this call, but for no longer than `patience`.
+    pub fn upload_within(&self, patience: Duration) -> std::io::Result<()> {
+        let start = Instant::now();
+        let mut has_started = false;
+        while start.elapsed() < patience && !self.shared.is_stopped() {
+            has_started = has_started || self.start()?;
+            if has_started && !self.is_running() {
+                break;
+            }
+            self.shared.calls.pause(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn is_running(&self) -> bool {
+        self.pass.lock().as_ref().is_some_and(|pass| !pass.is_finished())
+    }
+}
+
+fn is_sole_copy(
+    shared: &Shared,
+    root: &Cid,
+    record: &ContentRecord,
+    needs: &[Need<'_>],
+) -> Result<bool, MetadataError> {
+    // A version with deltas can be rebuilt from them, and they are replicated like files.
+    Ok(needs.contains(&Need::Listed)
+        && record.refs == 0
+        && !record.is_elsewhere()
+        && shared.namespace.deltas.version_delta(root)?.is_none())
+}
+
+fn destination(
+    shared: &Shared,
+    places: &Places,
+    root: &Cid,
+    record: &ContentRecord,
+) -> Option<usize> {
+    let is_writer = shared.registry.write_refusal().is_none() && !shared.registry.is_passive();
+    one_backend_for(shared, places, root, record, None).filter(|_| is_writer)
+}
+
+fn plan(shared: &Shared) -> Result<Round, MetadataError> {
+    let places = shared.registry.places();
+    let mut round = Round::default();
+
+    shared.namespace.needed.each_in_points(&mut |root, needs| {
+        if !round.is_full()
+            && let Some(record) = shared.namespace.content(root)?
+            && is_sole_copy(shared, root, &record, needs)?
+            // If the store's index cannot be read, the upload reports that.
+            && shared.fetcher.is_here(root).unwrap_or(true)
+            && let Some(number) = destination(shared, &places, root, &record)
+        {
+            round.add(&places.all[number].id, root);
+        }
+        Ok::<(), MetadataError>(())
+    })?;
+    Ok(round)
+}

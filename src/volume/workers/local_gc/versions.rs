@@ -1,0 +1,109 @@
+//! Decides which earlier versions of files stay in the local store.
+//!
+//! A version stays if a restore point needs it and no reachable backend has it, as long as there is
+//! space. A *sole copy* is one that no backend has at all. Those are uploaded when space runs short.
+//! If that fails, they give way to the present files, and their points are marked as incomplete.
+
+use std::collections::HashSet;
+
+use crate::metadata::{ContentRecord, MetadataError, Namespace, Need};
+use crate::replication::{Retention, SoleCopies};
+use crate::types::Cid;
+
+/// The space that the local store has for versions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Space {
+    /// The versions that fit into this many bytes stay.
+    pub budget_bytes: u64,
+    /// Sole copies are uploaded once they take more than this.
+    pub upload_bytes: u64,
+    /// The present files need the space, so that sole copies cannot stay beyond the budget either.
+    pub is_exhausted: bool,
+}
+
+/// The first pass drops no sole copy, because the other garbage or an upload may make that unnecessary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    First,
+    Last,
+}
+
+/// The outcome of a selection for the sole copies.
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    /// Those that do not stay.
+    pub lost: HashSet<Cid>,
+    /// Those that stay should be uploaded in the background.
+    pub is_crowded: bool,
+    /// Some stay only because this is the first attempt.
+    pub needs_second_pass: bool,
+}
+
+/// The inputs of one selection.
+pub(super) struct Selector<'s> {
+    pub namespace: &'s Namespace,
+    pub retention: Retention<'s>,
+    pub sole_copies: &'s SoleCopies,
+    pub space: Space,
+    pub attempt: Attempt,
+}
+
+impl Selector<'_> {
+    /// Takes the versions that stay out of `droppable`, and passes each to `keep`.
+    pub fn select<E: From<MetadataError>>(
+        &self,
+        droppable: &mut HashSet<Cid>,
+        keep: &mut dyn FnMut(&Cid) -> Result<(), E>,
+    ) -> Result<Selection, E> {
+        let mut selection = Selection::default();
+        let mut free_bytes = self.space.budget_bytes;
+        let mut sole_bytes = 0u64;
+
+        self.namespace.needed.each_in_points(&mut |root, needs| {
+            if !droppable.contains(root) {
+                return Ok(());
+            }
+            let Some(record) = self.namespace.content(root)? else { return Ok(()) };
+            let bytes = record.stored_bytes();
+            let fits = bytes <= free_bytes;
+
+            if self.sole_copies.is_sole_copy(root, &record, needs)? {
+                let has_space = fits || !self.space.is_exhausted;
+                // A hold has promised its point for some time, so this upload may take as long as
+                // it needs.
+                let is_promised =
+                    || needs.contains(&Need::Held) && self.sole_copies.can_upload(root, &record);
+                if !has_space && !is_promised() {
+                    if self.attempt == Attempt::Last {
+                        selection.lost.insert(*root);
+                        return Ok(());
+                    }
+                    selection.needs_second_pass = true;
+                }
+                sole_bytes = sole_bytes.saturating_add(bytes);
+            } else if !fits || !self.is_wanted(root, &record, needs)? {
+                return Ok(());
+            }
+
+            free_bytes = free_bytes.saturating_sub(bytes);
+            droppable.remove(root);
+            keep(root)
+        })?;
+
+        // A content is visited once for each file that had it.
+        selection.lost.retain(|root| droppable.contains(root));
+        selection.is_crowded = sole_bytes > self.space.upload_bytes;
+        Ok(selection)
+    }
+
+    fn is_wanted(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+        needs: &[Need<'_>],
+    ) -> Result<bool, MetadataError> {
+        // A version that is stored as deltas is rebuilt when it is needed.
+        let is_delta = !record.is_here() && self.namespace.deltas.version_delta(root)?.is_some();
+        Ok(!is_delta && self.retention.is_kept_locally(record, needs))
+    }
+}
