@@ -1,4 +1,5 @@
-//! [`Operation`], which identifies a backend call in wrappers and metrics.
+//! [`Operation`], which identifies a backend call in wrappers and metrics, and the privilege of a
+//! call to write to a full backend.
 
 use crate::types::macros::named_enum;
 
@@ -52,4 +53,18 @@ impl Operation {
                 | Self::Compact
         )
     }
+}
+
+tokio::task_local! {
+    static RESERVE: ();
+}
+
+/// Lets the writes of `call` exceed `capacity=`, and use the disk space that a backend has reserved.
+pub(super) fn with_reserve<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    RESERVE.scope((), call)
+}
+
+/// Returns whether this call runs within [`with_reserve`].
+pub(super) fn may_use_reserve() -> bool {
+    RESERVE.try_with(|()| ()).is_ok()
 }

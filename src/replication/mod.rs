@@ -40,6 +40,7 @@ mod shared;
 pub(crate) mod voting;
 
 pub use self::adopt::{Adopted, BlockSource, block_of_folder};
+pub(crate) use self::alerts::alarms::WHOLE_POINT_ALARM;
 pub use self::alerts::alarms::{Alarm, AlarmKind, Fire, Notice, RateLimit};
 pub use self::alerts::events::Events;
 pub(crate) use self::alerts::outage::{OutageContext, cause_and_hint, rough};
@@ -72,7 +73,7 @@ pub(crate) use self::history_data::evacuation::{Evacuation, VersionTally};
 pub(crate) use self::history_data::held::HeldCopies;
 pub(crate) use self::history_data::retention::Retention;
 pub(crate) use self::history_data::sole_copies::SoleCopies;
-pub(crate) use self::history_data::whole::{WHOLE_POINT_ALARM, WholePoints};
+pub(crate) use self::history_data::whole::WholePoints;
 #[cfg(any(test, fuzzing))]
 pub use self::journal::fuzz::fuzz_journal;
 pub(crate) use self::journal::patches::{PATCH_FILE, SavedPatches};

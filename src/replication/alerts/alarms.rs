@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::types::Timestamp;
 use crate::types::macros::named_enum;
 
+/// Follows a backend's id in the subject of the alarm for a whole point that cannot advance.
+pub(crate) const WHOLE_POINT_ALARM: &str = "/whole_point";
+
 /// Maximum subjects tracked individually per alarm kind.
 const MAX_SUBJECTS: usize = 128;
 /// Subject of the single alarm that stands for all subjects beyond the per-kind limit.

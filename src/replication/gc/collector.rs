@@ -48,9 +48,6 @@ const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 /// How long to wait for the checkpoint to reach the backend, while it is not being uploaded.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 
-/// How long to wait for a full backend, which may still have room for a checkpoint.
-const FULL_CHECKPOINT_DEADLINE: Duration = Duration::from_secs(3);
-
 /// Polling interval for those waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -339,17 +336,23 @@ impl Pass<'_> {
     }
 
     /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
-    /// there references no unmarked block. A full backend can take it only after the pass, and until
+    /// there references no unmarked block. A full backend may take it only after the pass, and until
     /// then its checkpoint may name deleted files whose blocks are gone.
     fn write_checkpoint(&self) -> Result<()> {
         let sequence = self.checkpointer.write_local()?;
+        self.await_checkpoint(sequence)
+    }
+
+    /// Waits until the backend has a checkpoint, or is too full for it.
+    fn await_checkpoint(&self, sequence: u64) -> Result<()> {
         self.checkpointer.note_awaited(sequence);
         let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
-        let is_full = || {
+        let has_no_room = || {
             let places = self.shared.registry.places();
             places.get(self.id).is_some_and(|place| place.state == BackendState::Full)
+                && !self.checkpointer.is_using_reserve(self.id)
         };
-        while self.checkpointer.held_by(self.id) < sequence && !is_full() {
+        while self.checkpointer.held_by(self.id) < sequence && !has_no_room() {
             self.check_running()?;
             if let Some(why) = self.shared.registry.write_refusal() {
                 return Err(self.refusal(why));
@@ -368,12 +371,12 @@ impl Pass<'_> {
     }
 
     /// Ends the whole points that the backend need not keep: all of them if it holds only a share of
-    /// the files now, or else those before the newest, once that is recorded there.
+    /// the files now, or else those before the newest one that is recorded there.
     fn end_old_whole_points(&self) -> Result<()> {
         let namespace = &self.shared.namespace;
         let points = namespace.points.list();
         let marks = points.whole_on(self.id);
-        let Some((newest, mark)) = marks.last() else { return Ok(()) };
+        let Some((_, newest)) = marks.last() else { return Ok(()) };
 
         if self.holds_only_a_share()? {
             namespace.whole.forget(self.id)?;
@@ -386,18 +389,16 @@ impl Pass<'_> {
             return Ok(());
         }
 
-        // Only a full backend may still lack the checkpoint after this. It has all data of the newer
-        // point, and gets the checkpoint as soon as this pass has made room.
-        self.write_checkpoint()?;
-        let mut deadline = LevelDeadline::new(Patience::WhileUploading, FULL_CHECKPOINT_DEADLINE);
-        while !is_recorded(self.checkpointer, mark)
-            && !deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id))
-        {
-            self.check_running()?;
-            self.shared.calls.pause(POLL_INTERVAL);
+        let sequence = self.checkpointer.write_local()?;
+        self.await_checkpoint(sequence)?;
+        if !is_recorded(self.checkpointer, newest) {
+            self.checkpointer.allow_reserve(self.id);
+            self.await_checkpoint(sequence)?;
         }
 
-        match namespace.whole.unmark_before(self.id, newest.number) {
+        let recorded = marks.iter().rfind(|(_, mark)| is_recorded(self.checkpointer, mark));
+        let Some((point, _)) = recorded else { return Ok(()) };
+        match namespace.whole.unmark_before(self.id, point.number) {
             // A newer point has taken its place meanwhile, and the next pass continues from there.
             Err(MetadataError::NotFound) => Ok(()),
             result => Ok(result?),

@@ -21,7 +21,7 @@ use crate::content::is_self_contained;
 use crate::metadata::{
     ContentRecord, CopyState, MetadataError, Namespace, PinOrder, Points, RestorePoint, WholeMark,
 };
-use crate::replication::alerts::alarms::AlarmKind;
+use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::backend::status::BackendState;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};
@@ -31,9 +31,6 @@ use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::store::LocalStore;
 use crate::types::{BackendId, ByteSize, Cid, Timestamp};
-
-/// Follows a backend's id in the subject of the alarm for a whole point that cannot advance.
-pub(crate) const WHOLE_POINT_ALARM: &str = "/whole_point";
 
 /// A backend that lacks more contents than this gets no goal until it has caught up further.
 const MAX_AWAITED: u64 = 16_384;

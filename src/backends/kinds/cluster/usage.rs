@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use super::backend::ClusterBackend;
 use crate::backends::backend::Usage;
 use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::operation::may_use_reserve;
 use crate::types::Block;
 
 /// A byte count that stands for "unlimited".
@@ -78,7 +79,7 @@ impl ClusterBackend {
     /// itself.
     pub(super) async fn refuse_beyond_capacity(&self, blocks: &[&Block]) -> Result<()> {
         let bytes: u64 = blocks.iter().map(|block| block.data.len() as u64).sum();
-        if self.room.take(bytes) {
+        if may_use_reserve() || self.room.take(bytes) {
             return Ok(());
         }
         let usage = self.space().await?;

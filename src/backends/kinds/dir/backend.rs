@@ -11,18 +11,26 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::blocking::{THREADS, run};
-use super::blocks::Blocks;
+use super::blocks::{Blocks, Capacity};
 use super::root::Root;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
+use crate::backends::operation::may_use_reserve;
 use crate::backends::settings::PlaceOptions;
-use crate::runtime::{Room, Worker};
+use crate::runtime::{Room, SpaceReserve, Worker};
 use crate::types::{Block, Cid};
 
 /// Reason reported when the backend is read-only without being configured that way.
 const MOUNTED_READ_ONLY: &str = "its filesystem is mounted read-only";
+
+/// Returns the space in which a full disk can record a newer whole state, so that the data of the
+/// older one can be deleted.
+fn checkpoint_reserve(blocks: &Blocks) -> SpaceReserve {
+    let path = blocks.root_dir.path.join("reserve-checkpoint");
+    SpaceReserve { path, bytes: 8 << 20, margin_bytes: 32 << 20 }
+}
 
 fn is_mounted_read_only(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
@@ -90,6 +98,13 @@ impl DirBackend {
         &self,
         work: impl FnOnce(&Blocks) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let may_use_reserve = may_use_reserve();
+        let work = move |blocks: &Blocks| {
+            if may_use_reserve {
+                checkpoint_reserve(blocks).release_if_full();
+            }
+            work(blocks)
+        };
         run(&self.threads, &self.blocks, work).await
     }
 }
@@ -153,7 +168,8 @@ impl Backend for DirBackend {
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         let given = blocks.to_vec();
-        self.run(move |blocks| blocks.put_all(&given)).await
+        let capacity = if may_use_reserve() { Capacity::Waived } else { Capacity::Enforced };
+        self.run(move |blocks| blocks.put_all(&given, capacity)).await
     }
 
     fn leaves_from(&self) -> Option<u64> {
@@ -264,7 +280,12 @@ impl Backend for DirBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             }
-            blocks.root_dir.try_disk(writable)
+
+            blocks.root_dir.try_disk(writable)?;
+            if writable {
+                checkpoint_reserve(blocks).claim();
+            }
+            Ok(())
         })
         .await
     }

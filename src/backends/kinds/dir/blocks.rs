@@ -41,6 +41,13 @@ enum Bulk {
     No,
 }
 
+/// Whether a write may exceed the backend's capacity.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Capacity {
+    Enforced,
+    Waived,
+}
+
 /// The block files of a backend, stored as `blocks/<shard>/<cid>`.
 pub(super) struct Blocks {
     pub root_dir: Root,
@@ -168,7 +175,7 @@ impl Blocks {
     /// once per run of raw blocks, and before any other block becomes visible. A crash therefore
     /// leaves a prefix of `blocks`, except that raw blocks (which have no links) between two nodes
     /// may persist in any order.
-    pub(super) fn put_all(&self, blocks: &[Block]) -> Result<()> {
+    pub(super) fn put_all(&self, blocks: &[Block], capacity: Capacity) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         self.root_dir.check()?;
         let mut rest = blocks;
@@ -181,7 +188,7 @@ impl Blocks {
             let count =
                 rest.iter().take(descriptor_share(32, CHUNK_FILES)).take_while(fits).count().max(1);
             let rows: Vec<_> = rest[..count].iter().map(|b| (b.cid, b.data.len() as u64)).collect();
-            self.put_chunk(&rows, &|at| Ok(rest[at].data.clone()), Bulk::No)?;
+            self.put_chunk(&rows, &|at| Ok(rest[at].data.clone()), Bulk::No, capacity)?;
             rest = &rest[count..];
         }
         Ok(())
@@ -200,7 +207,7 @@ impl Blocks {
                 let block = Block { cid: rows[at].0, data: read(rows[at])? };
                 check::block(&block).map(|()| block.data)
             };
-            self.put_chunk(rows, &checked, Bulk::Yes)?;
+            self.put_chunk(rows, &checked, Bulk::Yes, Capacity::Enforced)?;
         }
         Ok(())
     }
@@ -212,6 +219,7 @@ impl Blocks {
         rows: &[(Cid, u64)],
         read: &dyn Fn(usize) -> Result<Bytes>,
         bulk: Bulk,
+        capacity: Capacity,
     ) -> Result<()> {
         let fail = |errno| self.root_dir.fail("write a block in", errno);
         let names: Vec<(String, String)> =
@@ -228,7 +236,9 @@ impl Blocks {
                 None
             } else {
                 bytes += len;
-                self.refuse_beyond_capacity(bytes)?;
+                if capacity == Capacity::Enforced {
+                    self.refuse_beyond_capacity(bytes)?;
+                }
                 let data = read(at)?;
                 Some(match bulk {
                     Bulk::Yes => {

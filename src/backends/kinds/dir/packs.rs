@@ -23,6 +23,7 @@ use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack};
+use crate::backends::operation::may_use_reserve;
 use crate::runtime::{SpaceReserve, buffers, failpoint};
 
 const FOLDER: &str = "packs";
@@ -289,7 +290,7 @@ impl PackStore for Packs {
     }
 
     async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
-        if self.folder.blocks.capacity.is_none() {
+        if self.folder.blocks.capacity.is_none() || may_use_reserve() {
             return Ok(());
         }
         self.run(move |folder| folder.blocks.refuse_beyond_capacity(more)).await

@@ -23,6 +23,7 @@ use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, index_key};
 use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
 use crate::backends::leaves::Leaves;
+use crate::backends::operation::may_use_reserve;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
@@ -214,7 +215,7 @@ impl KuboBackend {
     /// Fails with `Full` if `bytes` exceed the free space. Kubo does not enforce `StorageMax`
     /// itself.
     pub(super) async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
-        if self.room.take(bytes) {
+        if may_use_reserve() || self.room.take(bytes) {
             return Ok(());
         }
         let usage = self.space().await?;

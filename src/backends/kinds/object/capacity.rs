@@ -17,6 +17,7 @@ use super::keys::key_of_cid;
 use super::store::CONCURRENCY;
 use crate::backends::backend::Usage;
 use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::operation::may_use_reserve;
 use crate::backends::pacing::{request_rate, with_request_rate};
 use crate::types::Block;
 
@@ -200,7 +201,7 @@ pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Re
 /// `Full` if they do not fit; `Unavailable` if the listing failed.
 pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> Result<()> {
     let counter = &bucket.counter;
-    let Some(capacity) = counter.capacity else { return Ok(()) };
+    let Some(capacity) = counter.capacity.filter(|_| !may_use_reserve()) else { return Ok(()) };
     start(bucket);
     let mut ended = counter.ended.subscribe();
     while counter.known().is_none() && !*ended.borrow_and_update() {

@@ -36,6 +36,7 @@ use crate::backends::http::client::TransportFailure;
 use crate::backends::http::send_queues::SendQueues;
 use crate::backends::journal::JournalStore;
 use crate::backends::journal::vote::TERM_HEADER;
+use crate::backends::operation::may_use_reserve;
 use crate::backends::pacing::{admit_download, admit_request};
 use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
@@ -293,7 +294,8 @@ impl PeerBackend {
     }
 
     async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
-        let Some(capacity) = self.options.capacity else { return Ok(()) };
+        let capacity = self.options.capacity.filter(|_| !may_use_reserve());
+        let Some(capacity) = capacity else { return Ok(()) };
         let used = self.usage().await?.used_bytes.unwrap_or(0);
         if used.saturating_add(bytes) <= capacity {
             return Ok(());

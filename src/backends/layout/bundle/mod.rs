@@ -37,6 +37,7 @@ use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::admission::PutLocks;
 use crate::backends::ipfs::listing::NameStore;
 use crate::backends::ipfs::names;
+use crate::backends::operation::may_use_reserve;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid, cid};
 
@@ -326,7 +327,7 @@ impl<A: Account> BundleBackend<A> {
         let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
         let more: u64 = due.iter().map(|block| block.data.len() as u64).sum();
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
-        if self.index.bytes().saturating_add(more) > capacity {
+        if self.index.bytes().saturating_add(more) > capacity && !may_use_reserve() {
             let message =
                 format!("{} would exceed its capacity= of {capacity} bytes", self.account.at());
             return Err(BackendError::new(ErrorKind::Full, message));

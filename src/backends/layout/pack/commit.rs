@@ -12,6 +12,7 @@ use super::label::{BLOCKS_MAX, Contents, Sealed};
 use super::name::{now, pack_name};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::leaves::Leaves;
+use crate::backends::operation::may_use_reserve;
 use crate::backends::pacing::is_express;
 use crate::types::Block;
 use crate::types::error::failed;
@@ -46,7 +47,8 @@ impl PackBackend {
     /// Queues `blocks` and waits until they are stored. The caller that obtains an upload permit
     /// writes the queued batch on behalf of the others.
     pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<()> {
-        if is_express() {
+        // A batch is written with the privileges of whichever caller gets the permit.
+        if is_express() || may_use_reserve() {
             return self.store(&blocks).await;
         }
         loop {

@@ -22,6 +22,17 @@ impl Opening {
     }
 }
 
+/// Whether a checkpoint may use the space that a full backend has reserved.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ReserveUse {
+    #[default]
+    Forbidden,
+    /// Garbage collection waits for the checkpoint.
+    Allowed,
+    /// It did not fit even so, and an alarm says that.
+    Insufficient,
+}
+
 #[derive(Clone, Default)]
 pub(super) struct Peer {
     /// A copy of the stored note.
@@ -40,6 +51,7 @@ pub(super) struct Peer {
     pub upload: Weak<()>,
     /// The uploads that have begun since the last successful one.
     pub unfinished_uploads: u32,
+    pub reserve: ReserveUse,
 }
 
 impl Peer {

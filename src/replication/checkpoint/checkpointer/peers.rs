@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::peer_state::Peer;
+use super::peer_state::{Peer, ReserveUse};
 use super::{Checkpointer, POLL_INTERVAL};
 use crate::backends::{Backend, Topic};
 use crate::replication::checkpoint::transfer::Source;
@@ -39,6 +39,16 @@ impl Checkpointer {
 
     pub(crate) fn is_uploading_to(&self, id: &BackendId) -> bool {
         self.state.lock().peers.get(id).is_some_and(Peer::is_uploading)
+    }
+
+    /// Lets the next checkpoint use a full backend's reserve.
+    pub(crate) fn allow_reserve(&self, id: &BackendId) {
+        self.update_peer(id, |peer| peer.reserve = ReserveUse::Allowed);
+    }
+
+    /// Returns whether the attempt that [`Self::allow_reserve`] has asked for is still to end.
+    pub(crate) fn is_using_reserve(&self, id: &BackendId) -> bool {
+        self.state.lock().peers.get(id).is_some_and(|peer| peer.reserve == ReserveUse::Allowed)
     }
 
     pub(super) fn update_peer<T>(&self, id: &BackendId, change: impl FnOnce(&mut Peer) -> T) -> T {

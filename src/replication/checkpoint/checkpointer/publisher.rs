@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Checkpointer;
-use super::peer_state::{Opening, Peer};
-use crate::backends::{Backend, BackendSpec, Topic, kind_named};
+use super::peer_state::{Opening, Peer, ReserveUse};
+use crate::backends::wrap::{Reserve, Wrapped};
+use crate::backends::{Backend, BackendSpec, ErrorKind, Topic, kind_named};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
+use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::checkpoint::transfer::{Source, relist, upload, upload_missing};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
@@ -42,12 +44,21 @@ pub(super) struct Publisher<'c> {
     reconciled_at: Option<Instant>,
     polled_at: Instant,
     published_at: Option<Instant>,
+    /// The present step may use the space that the backend has reserved.
+    uses_reserve: bool,
 }
 
 impl<'c> Publisher<'c> {
     pub fn new(checkpointer: &'c Checkpointer, id: &'c BackendId) -> Self {
-        let (heads, polled_at) = (Heads::default(), Instant::now());
-        Self { checkpointer, id, heads, reconciled_at: None, polled_at, published_at: None }
+        Self {
+            checkpointer,
+            id,
+            heads: Heads::default(),
+            reconciled_at: None,
+            polled_at: Instant::now(),
+            published_at: None,
+            uses_reserve: false,
+        }
     }
 
     /// Runs until the volume closes or is fenced, or the backend is removed.
@@ -91,14 +102,51 @@ impl<'c> Publisher<'c> {
     /// Does the next piece of work; returns false if there was none.
     fn step(&mut self, backend: &Arc<dyn Backend>, opening: Opening) -> Result<bool> {
         let checkpointer = self.checkpointer;
-        let source = Source { backend, bridge: &checkpointer.bridge };
+        self.uses_reserve = checkpointer.is_using_reserve(self.id);
+        let mut backend = Arc::clone(backend);
+        if self.uses_reserve {
+            backend = Arc::new(Wrapped::new(backend, Reserve));
+        }
+
+        let source = Source { backend: &backend, bridge: &checkpointer.bridge };
         let writable = checkpointer.registry.access() == BackendAccess::Write
             && !backend.capabilities().read_only;
         let result = self.work(&source, opening, writable);
         if let Err(ReplicationError::Fenced { .. }) = &result {
             checkpointer.fence(checkpointer.session.ownership.describe_loss(self.id, &source));
         }
+
+        match &result {
+            _ if !self.uses_reserve => {}
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Full => {
+                self.report_insufficient_reserve();
+            }
+            Ok(false) => self.end_use_of_reserve(),
+            _ => {}
+        }
         result
+    }
+
+    fn report_insufficient_reserve(&self) {
+        let cause = format!(
+            "Backend \"{}\" has no room to record a newer whole state, so it keeps the files that \
+             were deleted since its last one",
+            self.id
+        );
+        tracing::warn!("{cause}");
+        self.set_reserve_alarm(Some(&cause));
+        self.checkpointer.update_peer(self.id, |peer| peer.reserve = ReserveUse::Insufficient);
+    }
+
+    fn end_use_of_reserve(&self) {
+        self.set_reserve_alarm(None);
+        self.checkpointer.update_peer(self.id, |peer| peer.reserve = ReserveUse::Forbidden);
+    }
+
+    fn set_reserve_alarm(&self, cause: Option<&str>) {
+        let subject = format!("{}{WHOLE_POINT_ALARM}", self.id);
+        let events = &self.checkpointer.session.events;
+        events.observe(AlarmKind::Capacity, &subject, cause, Duration::ZERO);
     }
 
     fn work(&mut self, source: &Source<'_>, opening: Opening, writable: bool) -> Result<bool> {
@@ -471,6 +519,9 @@ impl<'c> Publisher<'c> {
         self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
         checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
         checkpointer.update_peer(id, Peer::note_published);
+        if self.uses_reserve || checkpointer.peer(id).reserve == ReserveUse::Insufficient {
+            self.end_use_of_reserve();
+        }
         let trimmed = self.trim(source, &manifest);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {

@@ -1,0 +1,22 @@
+//! Marks the calls that a full backend must accept before anything there can be deleted.
+
+use async_trait::async_trait;
+
+use super::around::{Around, Attempt};
+use crate::backends::error::BackendError;
+use crate::backends::operation::{Operation, with_reserve};
+
+/// Its calls may exceed the backend's capacity, so the caller must free more than it writes.
+pub(crate) struct Reserve;
+
+#[async_trait]
+impl Around for Reserve {
+    async fn around<T: Send + 'static>(
+        &self,
+        _: Operation,
+        _: u64,
+        attempt: Attempt<'_, T>,
+    ) -> Result<T, BackendError> {
+        with_reserve(attempt()).await
+    }
+}
