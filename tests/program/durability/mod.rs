@@ -4,6 +4,7 @@ pub mod corruption;
 mod crash;
 mod failpoints;
 mod journal;
+mod no_space;
 mod ownership;
 mod point_data;
 mod protections;

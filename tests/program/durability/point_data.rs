@@ -10,7 +10,7 @@ use crate::support::{Mount, Random, Volume, World, cannot_run, run, wait_until};
 const FILES: u64 = 8;
 
 /// Smaller files would stay in the active pack after a collection.
-fn photo(number: u64) -> Vec<u8> {
+pub(super) fn photo(number: u64) -> Vec<u8> {
     Random::new(number).bytes(1_500_000)
 }
 
@@ -28,7 +28,7 @@ fn delete_photos(volume: &Volume<'_>, mount: &Mount<'_>) -> String {
 }
 
 /// Waits for a restore point in which `path` has these bytes, and returns its name.
-fn point_with(mount: &Mount<'_>, path: &str, bytes: &[u8]) -> String {
+pub(super) fn point_with(mount: &Mount<'_>, path: &str, bytes: &[u8]) -> String {
     let mut found = None;
     wait_until("a point has the file", || {
         let mut points =

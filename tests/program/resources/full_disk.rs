@@ -50,6 +50,17 @@ impl Disk {
         assert!(done.as_ref().unwrap().status.success(), "{done:?}");
     }
 
+    /// Lets another program take all free space but `left` bytes.
+    pub fn fill(&self, left: u64) {
+        let mut ballast =
+            File::options().create(true).append(true).open(self.at.join("ballast")).unwrap();
+        for size in [MIB, 1024] {
+            let zeros = vec![0; size];
+            while self.free() >= left + size as u64 && ballast.write_all(&zeros).is_ok() {}
+            ballast.sync_all().unwrap();
+        }
+    }
+
     pub fn free(&self) -> u64 {
         let stat = rustix::fs::statvfs(&self.at).unwrap();
         stat.f_bavail * stat.f_frsize
