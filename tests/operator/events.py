@@ -359,9 +359,15 @@ class Site:
             self.faults["line"] = lambda: run("tc", "qdisc", "delete", "dev", "lo", "root")
 
     def full_disk(self):
-        disk = self.random.choice([self.machine.disk, *(store.disk for store in self.stores)])
-        if disk not in self.faults:
-            self.note(f"  {disk.name}")
+        store = self.random.choice([None, *self.stores])
+        disk = store.disk if store else self.machine.disk
+        if disk in self.faults:
+            return
+        self.note(f"  {disk.name}")
+        if store:
+            store.fill()
+            self.faults[disk] = store.make_room
+        else:
             fill(disk)
             self.faults[disk] = lambda: (disk / "filler").unlink(missing_ok=True)
 

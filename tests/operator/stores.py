@@ -2,12 +2,13 @@
 
 import dataclasses
 import os
+import shutil
 import signal
 import socket
 import subprocess
 from pathlib import Path
 
-from system import attempt, run, wait_until
+from system import attempt, fill, run, wait_until
 
 # Only these kinds can encrypt and compress.
 ENCODING_KINDS = ["file", "file", "file", "s3", "webdav"]
@@ -34,7 +35,7 @@ class Store:
     kind: str
     settings: str
     disks: str
-    size: str = "1g"
+    size: str = "4g"
 
     def __post_init__(self):
         self.name = f"b{self.number}"
@@ -56,6 +57,18 @@ class Store:
         run("mount", "-t", "tmpfs", "-o", f"size={self.size}", "none", self.disk)
         (self.data / "bucket" if self.kind == "s3" else self.data).mkdir(parents=True)
         self.connect()
+
+    def fill(self):
+        """Shrinks the disk first, since its filler takes memory."""
+        self.resize(shutil.disk_usage(self.disk).used + (256 << 20))
+        fill(self.disk)
+
+    def make_room(self):
+        (self.disk / "filler").unlink(missing_ok=True)
+        self.resize(self.size)
+
+    def resize(self, size):
+        run("mount", "-o", f"remount,size={size}", self.disk)
 
     def connect(self):
         if not self.has_server:
