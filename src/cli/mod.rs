@@ -25,6 +25,7 @@ mod policy;
 mod publish;
 mod queue;
 mod quota;
+mod restore_outside;
 mod restore_points;
 mod schedule;
 mod serve;

@@ -1,9 +1,6 @@
 //! `cairn versions`, `cairn diff` and `cairn restore`: go back to an earlier state.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,14 +8,15 @@ use clap::Args;
 use super::args::path::expand_home;
 use super::args::time::check_time_zone;
 use super::client::Target;
-use super::output::{Output, or_dash, shown};
+use super::output::{Output, or_dash};
+use super::restore_outside::copy_out;
 use super::table::Table;
 use crate::protocol::operations::restore_points::{
-    ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, LocatedVersion,
-    MAX_CHANGES, Moment, PathVersion, RestorePath, RestoredPath,
+    ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, MAX_CHANGES, Moment,
+    PathVersion, RestorePath, RestoredPath,
 };
 use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{ErrorCode, Result, damaged, failed, usage};
+use crate::types::error::{ErrorCode, Result, damaged, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::{exact_local_time, local_time, parse_time};
 use crate::types::{ByteSize, Suggestion, counted, grouped};
@@ -214,8 +212,12 @@ pub(super) fn restore_outcome(done: &RestoredPath) -> Result<()> {
         0 => "look for them in a backup",
         _ => "attach that backend, and restore again",
     };
+    let outcome = match done.files {
+        0 => "no file was restored",
+        _ => "everything else was restored",
+    };
     Err(damaged(format!(
-        "{}; everything else was restored\n  {}\nhint: {hint}",
+        "{}; {outcome}\n  {}\nhint: {hint}",
         done.omission(),
         done.lost.join("\n  ")
     )))
@@ -235,35 +237,6 @@ pub(super) fn destination(
     Ok(Some(to))
 }
 
-/// Restores to a path outside the volume, by copying from where the mount shows the old version.
-fn copy_out(target: &Target, request: &LocateVersion, to: &Path, output: &Output) -> Result<()> {
-    let shown = shown(to);
-    if to.symlink_metadata().is_ok() {
-        return Err(usage(format!(
-            "{shown} already exists and is not replaced; choose a new path"
-        )));
-    }
-    let mountpoint = target.mountpoint().ok_or_else(|| {
-        let mount = Suggestion::cairn("mount MOUNTPOINT").on(target.volume());
-        usage(format!(
-            "a restore to a path outside the volume needs its root mounted\nhint: run {mount}"
-        ))
-    })?;
-    let LocatedVersion { path, report } = target.call(request, output)?;
-    let mut copy = Command::new("cp");
-    copy.args(["-a", "-T", "--"]).arg(mountpoint.join(OsStr::from_bytes(&path))).arg(to);
-    let status = copy.status().map_err(|error| failed(format!("cannot run cp: {error}")))?;
-    let done = RestoredPath { path: shown, ..report };
-    if !status.success() {
-        // `cp` has named each file, and leaves the unreadable ones empty.
-        restore_outcome(&done)?;
-        let state = if to.symlink_metadata().is_ok() { "is incomplete" } else { "was not created" };
-        return Err(failed(format!("{} {state}, for the reasons above", done.path)));
-    }
-    output.lines(&done, &restored_lines(&done));
-    Ok(())
-}
-
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
@@ -271,7 +244,9 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     if let Some(to) = to.as_deref().filter(|_| volume.is_none()) {
         let to = expand_home(to.to_owned()).map_err(usage)?;
         if Target::try_of_path(&to)?.is_none_or(|(holder, _)| holder.volume() != target.volume()) {
-            return copy_out(&target, &LocateVersion { path, at }, &to, output);
+            let done = copy_out(&target, &LocateVersion { path, at }, &to, output)?;
+            output.lines(&done, &restored_lines(&done));
+            return restore_outcome(&done);
         }
     }
     let to = destination(&target, to.as_deref(), volume.clone())?;

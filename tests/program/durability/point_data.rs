@@ -121,6 +121,13 @@ fn restore_skips_and_names_what_it_cannot_reach() {
     assert_eq!(fs::read(mount.path("photos/0")).unwrap(), b"newer");
     assert_eq!(fs::read_dir(mount.path("photos")).unwrap().count(), 1);
 
+    let outside = ["restore", &mount.text("photos"), "--at", &point, "--to", &world.text("copy")];
+    world.cairn(&outside).fails(6, &["usb", "/photos/0"]);
+    for entry in fs::read_dir(world.path("copy")).unwrap().flatten() {
+        let number = entry.file_name().to_str().unwrap().parse().unwrap();
+        assert!(fs::read(entry.path()).unwrap() == photo(number), "{entry:?} is truncated");
+    }
+
     fs::rename(world.path("drawer"), world.path("usb")).unwrap();
     volume.cairn(&["backend", "recover", "usb"]).ok();
     assert_restores(&volume, &mount, &point);
