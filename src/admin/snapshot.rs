@@ -49,6 +49,7 @@ fn describe(name: &Name, note: &SnapshotNote) -> Snapshot {
         restore_point: false,
         schedule: None,
         held: false,
+        incomplete: false,
     }
 }
 
@@ -63,6 +64,7 @@ fn describe_point(point: &RestorePoint) -> Snapshot {
         restore_point: true,
         schedule: point.schedule.clone(),
         held: point.held,
+        incomplete: point.is_incomplete,
     }
 }
 

@@ -93,8 +93,9 @@ fn amount(files: u64, bytes: u64) -> String {
 
 fn table(snapshots: &[Snapshot]) -> Vec<String> {
     let mut table = Table::new(&["NAME", "CREATED", "FILES", "SIZE", "PATH"]).right_align(&[2, 3]);
-    for Snapshot { created, name, path, files, bytes, held, .. } in snapshots {
+    for Snapshot { created, name, path, files, bytes, held, incomplete, .. } in snapshots {
         let path = if *held { format!("{path}  (held)") } else { path.clone() };
+        let path = if *incomplete { format!("{path}  (incomplete)") } else { path };
         let size = ByteSize(*bytes).to_string();
         table.row(vec![name.clone(), local_time(created), grouped(*files), size, path]);
     }
@@ -186,6 +187,9 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
         SnapshotVerb::Hold { name, target } => {
             let held = find(target)?.call(&HoldSnapshot { name, held: true }, output)?;
             output.sentence(&held, &format!("Snapshot \"{}\" is held.", held.name));
+            if held.incomplete {
+                output.note("it is incomplete: a full disk has dropped some of its files");
+            }
         }
         SnapshotVerb::Release { name, target } => {
             let released = find(target)?.call(&HoldSnapshot { name, held: false }, output)?;

@@ -117,6 +117,7 @@ fn holds(volume: &Volume) -> Vec<Hold> {
         time: rfc3339_rounded_up(point.created),
         lost_files: point.lost_files,
         remaining_s: (!point.held).then(|| point.kept_until_s.saturating_sub(now_s)),
+        incomplete: point.is_incomplete,
     };
     held.take(MAX_HOLDS).map(describe).collect()
 }

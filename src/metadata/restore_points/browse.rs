@@ -61,7 +61,7 @@ fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint
         .all
         .iter()
         .filter(move |point| folder == Ino::RESTORE_POINTS || seconds.insert(point.created.seconds))
-        .filter(|point| !point.is_incomplete || point.held)
+        .filter(|point| !point.is_incomplete)
 }
 
 /// Moves the inode numbers in the value of the live row `key` into `slot`, below `folder`.

@@ -89,6 +89,9 @@ pub(crate) struct Snapshot {
     /// It is protected from expiry and removal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
+    /// A full disk has dropped the only copy of some of its files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
 }
 
 /// The response to [`ListSnapshots`].

@@ -294,6 +294,14 @@ impl Events {
         inner.queue_for_hooks(Fire { alarm, cleared: false });
     }
 
+    /// Records an event as a warning, whatever the usual severity of its kind.
+    pub(crate) fn warn(&self, kind: EventKind, subject: &str, detail: &str) {
+        if let Some(inner) = &self.0 {
+            let event = EventRecord::new(inner.clock.now(), kind, subject).detail(detail);
+            inner.emit(EventRecord { severity: Severity::Warning, ..event });
+        }
+    }
+
     /// Records an event that concerns a backend.
     pub fn emit_at(&self, kind: EventKind, backend: &BackendId, subject: &str, detail: &str) {
         if let Some(inner) = &self.0 {

@@ -90,6 +90,7 @@ fn table(all: &[Snapshot], can_change: bool) -> Markup {
                                 a href=(listing_url(&[SNAPSHOTS_FOLDER, b"/", name.as_bytes()].concat())) { (name) }
                             }
                             @if snapshot.held { " " (badge("plain", "held")) }
+                            @if snapshot.incomplete { " " (badge("warn", "incomplete")) }
                         }
                         (cell("Created", moment(&snapshot.created)))
                         (cell("Folder", &snapshot.path))

@@ -97,6 +97,9 @@ pub struct Hold {
     pub lost_files: Option<u64>,
     /// Seconds of mounted time until it may expire. Null if it is held until it is released.
     pub remaining_s: Option<u64>,
+    /// A full disk has dropped the only copy of some of its files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
 }
 
 impl std::fmt::Display for Hold {
@@ -108,6 +111,9 @@ impl std::fmt::Display for Hold {
                 ", from before at least {} overwritten or deleted",
                 counted(lost, "file was", "files were")
             )?;
+        }
+        if self.incomplete {
+            write!(f, "; it is incomplete, because the disk had no space for some of its files")?;
         }
         match self.remaining_s {
             Some(seconds) => {

@@ -20,7 +20,6 @@ mod versions;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
@@ -45,9 +44,10 @@ use crate::volume::handle::Volume;
 const REMOVE_BATCH: usize = 1024;
 /// Maximum number of unreferenced local pins that one pass considers while restore points exist.
 const MAX_CANDIDATES: usize = 200_000;
-/// The earlier versions in a full cache may take at most this part of it.
+/// The part of a cache that earlier versions may take. Like files that wait for their upload, the
+/// versions that no backend has may exceed it.
 const CACHE_DIVISOR: u64 = 4;
-/// How long a full disk or cache waits for the upload of the versions that only it has. The wait must
+/// How long a full disk waits for the upload of the versions that only it has. The wait must
 /// end even while the upload progresses, because programs cannot write meanwhile.
 const UPLOAD_PATIENCE: Duration = Duration::from_secs(15);
 /// Memory limit of the set of needed rows. Beyond that, some others stay too.
@@ -89,8 +89,6 @@ pub(crate) struct Collector {
     bytes: u64,
     upkeep: Arc<RwLock<Upkeep>>,
     sole_copies: SoleCopies,
-    /// The last pass has kept more sole copies than their share.
-    is_crowded: AtomicBool,
 }
 
 /// The result of the mark phase.
@@ -149,7 +147,6 @@ impl Collector {
             bytes: config.collect_bytes.0.max(1),
             upkeep: Arc::clone(&volume.upkeep),
             sole_copies: SoleCopies::new(&volume.replicator),
-            is_crowded: AtomicBool::new(false),
         }
     }
 
@@ -255,12 +252,11 @@ impl Collector {
         self.store.excess().is_ok_and(|excess| excess > 0)
     }
 
-    /// Returns whether eviction is blocked, and earlier versions that were read or kept may be the
-    /// cause. It takes only referenced contents.
+    /// Returns whether eviction is blocked although no file waits for a backend. It takes only
+    /// referenced contents, so the cause may be earlier versions that were read or kept.
     fn is_cache_stuck_with_garbage(&self) -> bool {
         let cache = self.evictor.state();
-        let has_waiting_files = cache.waits_for_copies_bytes > 0 || cache.waits_for_proof_bytes > 0;
-        cache.stuck && (!has_waiting_files || self.is_crowded.load(Ordering::Relaxed))
+        cache.stuck && cache.waits_for_copies_bytes == 0 && cache.waits_for_proof_bytes == 0
     }
 
     /// Returns whether free space is below [`low_space_bytes`], or the garbage has reached that.
@@ -313,7 +309,6 @@ impl Collector {
         let named = || staged_files(&self.namespace);
         let report = collection.run(&live, &named, &mut persist).map_err(failed)?;
 
-        self.is_crowded.store(versions.is_crowded, Ordering::Relaxed);
         if versions.is_crowded && !versions.needs_second_pass {
             self.sole_copies.start().map_err(failed)?;
         }
@@ -339,12 +334,7 @@ impl Collector {
             counted(lost.len() as u64, "earlier version", "earlier versions")
         );
         tracing::warn!("{detail}");
-        self.events.emit_at(
-            EventKind::BlockCollected,
-            &BackendId::local(),
-            "restore points",
-            &detail,
-        );
+        self.events.warn(EventKind::BlockCollected, "restore points", &detail);
         Ok(())
     }
 
@@ -418,17 +408,11 @@ impl Collector {
         let cache_share =
             self.store.lasting_bytes().map_err(failed)?.map(|all| all / CACHE_DIVISOR);
 
-        let space = match (spare_bytes, cache_share) {
-            (None, _) => Space { budget_bytes: 0, upload_bytes: 0, is_exhausted: true },
-            (Some(spare_bytes), None) => {
-                Space { budget_bytes: u64::MAX, upload_bytes: spare_bytes, is_exhausted: false }
-            }
-            (Some(spare_bytes), Some(share)) => Space {
-                budget_bytes: share,
-                upload_bytes: share.min(spare_bytes),
-                is_exhausted: self.evictor.state().stuck,
-            },
-        };
+        let budget_bytes = cache_share.unwrap_or(u64::MAX);
+        let space = spare_bytes.map_or(Space::Exhausted, |spare_bytes| Space::Available {
+            budget_bytes,
+            upload_bytes: budget_bytes.min(spare_bytes),
+        });
         Ok(Selector {
             namespace: &self.namespace,
             retention: self.retention(),

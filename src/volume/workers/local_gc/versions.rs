@@ -2,7 +2,8 @@
 //!
 //! A version stays if a restore point needs it and no reachable backend has it, as long as there is
 //! space. A *sole copy* is one that no backend has at all. Those are uploaded when space runs short.
-//! If that fails, they give way to the present files, and their points are marked as incomplete.
+//! If that fails and the disk is nearly full, they give way to the present files, and their points
+//! are marked as incomplete.
 
 use std::collections::HashSet;
 
@@ -12,13 +13,15 @@ use crate::types::Cid;
 
 /// The space that the local store has for versions.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Space {
-    /// The versions that fit into this many bytes stay.
-    pub budget_bytes: u64,
-    /// Sole copies are uploaded once they take more than this.
-    pub upload_bytes: u64,
-    /// The present files need the space, so that sole copies cannot stay beyond the budget either.
-    pub is_exhausted: bool,
+pub(super) enum Space {
+    Available {
+        /// Of the versions that a backend has too, or that only a goal needs, this many bytes stay.
+        budget_bytes: u64,
+        /// Sole copies are uploaded once they take more than this.
+        upload_bytes: u64,
+    },
+    /// The disk is nearly full.
+    Exhausted,
 }
 
 /// The first pass drops no sole copy, because the other garbage or an upload may make that unnecessary.
@@ -56,7 +59,10 @@ impl Selector<'_> {
         keep: &mut dyn FnMut(&Cid) -> Result<(), E>,
     ) -> Result<Selection, E> {
         let mut selection = Selection::default();
-        let mut free_bytes = self.space.budget_bytes;
+        let (mut free_bytes, upload_bytes) = match self.space {
+            Space::Available { budget_bytes, upload_bytes } => (budget_bytes, upload_bytes),
+            Space::Exhausted => (0, 0),
+        };
         let mut sole_bytes = 0u64;
 
         self.namespace.needed.each_in_points(&mut |root, needs| {
@@ -65,15 +71,13 @@ impl Selector<'_> {
             }
             let Some(record) = self.namespace.content(root)? else { return Ok(()) };
             let bytes = record.stored_bytes();
-            let fits = bytes <= free_bytes;
 
             if self.sole_copies.is_sole_copy(root, &record, needs)? {
-                let has_space = fits || !self.space.is_exhausted;
                 // A hold has promised its point for some time, so this upload may take as long as
                 // it needs.
                 let is_promised =
                     || needs.contains(&Need::Held) && self.sole_copies.can_upload(root, &record);
-                if !has_space && !is_promised() {
+                if matches!(self.space, Space::Exhausted) && !is_promised() {
                     if self.attempt == Attempt::Last {
                         selection.lost.insert(*root);
                         return Ok(());
@@ -81,7 +85,7 @@ impl Selector<'_> {
                     selection.needs_second_pass = true;
                 }
                 sole_bytes = sole_bytes.saturating_add(bytes);
-            } else if !fits || !self.is_wanted(root, &record, needs)? {
+            } else if bytes > free_bytes || !self.is_wanted(root, &record, needs)? {
                 return Ok(());
             }
 
@@ -92,7 +96,7 @@ impl Selector<'_> {
 
         // A content is visited once for each file that had it.
         selection.lost.retain(|root| droppable.contains(root));
-        selection.is_crowded = sole_bytes > self.space.upload_bytes;
+        selection.is_crowded = sole_bytes > upload_bytes;
         Ok(selection)
     }
 

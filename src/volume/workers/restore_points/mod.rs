@@ -212,9 +212,11 @@ impl RestorePointKeeper {
         let name = point.name();
         let lost = grouped(change.lost_files);
         let all = grouped(point.files);
+        let gaps =
+            if point.is_incomplete { ", but has lost some files to a full disk" } else { "" };
         let detail = format!(
             "at least {lost} of {all} files were overwritten or deleted. The restore point before \
-             that stays for a week; to go back, run: cairn restore {place} --at {name}"
+             that stays for a week{gaps}; to go back, run: cairn restore {place} --at {name}"
         );
         tracing::warn!("{detail}");
         self.events.warn_of_mass_change(&name, &detail);
