@@ -1,6 +1,7 @@
 //! `cairn gc`: on-demand garbage collection.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -107,7 +108,17 @@ pub(crate) fn gc(
         locations,
         removed_restore_points,
         kept_holds: if request.abandon_whole { names_of_holds(volume) } else { Vec::new() },
+        kept_for_whole_state: kept_for_whole_states(volume, &ids)?,
     })
+}
+
+fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<String, u64>> {
+    let mut kept = BTreeMap::new();
+    for id in ids.iter().filter(|id| volume.namespace.whole.lacking_count(id) > 0) {
+        let bytes = volume.whole_points.superseded_bytes(id).map_err(failed)?;
+        kept.extend((bytes > 0).then(|| (id.to_string(), bytes)));
+    }
+    Ok(kept)
 }
 
 fn names_of_holds(volume: &Volume) -> Vec<String> {

@@ -160,6 +160,13 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
              grace period, or at once with --no-grace"
         });
     }
+    for (id, bytes) in &report.kept_for_whole_state {
+        output.note(&format!(
+            "\"{id}\" is behind, so it keeps {} of earlier versions for its last whole state; \
+             `--backend {id} --abandon-whole` gives that up",
+            ByteSize(*bytes)
+        ));
+    }
     for name in &report.kept_holds {
         output.note(&format!(
             "the held restore point {name} stays, with the data that only this backend has; \

@@ -264,8 +264,9 @@ fn report(recovery: &Recovery, dir: &Path) {
 
 fn report_whole_files(state: &WholeState) {
     let readable = grouped(state.files.saturating_sub(state.unreadable_files));
+    let what = if state.unreadable_files == 0 { "this is" } else { "this is what is left of" };
     print_stderr(format_args!(
-        "cairn: this is the last whole state, as of {}",
+        "cairn: {what} the last whole state, as of {}",
         whole_state::time_of(state)
     ));
     print_stderr(format_args!("cairn: readable files: {readable} of {}", grouped(state.files)));

@@ -111,6 +111,11 @@ impl WholeRows {
         Ok(had_mark)
     }
 
+    /// Returns the number of referenced contents of which a backend has no trusted copy.
+    pub fn lacking_count(&self, backend: &BackendId) -> u64 {
+        self.db.lock().coverage().pins(|holders| !holders.has_trusted(backend))
+    }
+
     /// Returns every referenced content of which a backend has no trusted copy. Returns `None` if
     /// there are more than `limit`, or if one of them is not queued. It reads only the queue.
     pub fn lacking_contents(&self, backend: &BackendId, limit: u64) -> Result<Option<Vec<Cid>>> {

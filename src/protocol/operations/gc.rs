@@ -1,5 +1,7 @@
 //! Requests and responses of `cairn gc` and `cairn trash`.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::request::{Request, request};
@@ -121,6 +123,9 @@ pub(crate) struct GcReport {
     /// The restore points that are held for a week, and that `abandon_whole` has therefore kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept_holds: Vec<String>,
+    /// For each backend that is behind, the bytes of earlier versions that its last whole state keeps.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept_for_whole_state: BTreeMap<String, u64>,
 }
 
 /// The result of garbage collection in one location.

@@ -219,6 +219,9 @@ impl BackendCollector {
         super::condemned::store(&self.dir, id, &keep, now_s)?;
         failpoint::reach("collect.compacting");
         pass.compact()?;
+        if report.deleted_blocks > 0 {
+            pass.update_usage();
+        }
         if mark.is_full() {
             tracing::warn!(backend = %id, "the GC mark set is saturated; some garbage is not collected");
         }
@@ -260,6 +263,19 @@ impl Pass<'_> {
             self.check_ownership()?;
             if !self.shared.calls.wait(self.backend.compact())? {
                 return Ok(());
+            }
+        }
+    }
+
+    /// Lets the uploads that wait for space resume now, instead of after the next probe.
+    fn update_usage(&self) {
+        match self.source().call(self.backend.usage()) {
+            Ok(usage) => {
+                self.shared.registry.set_usage(self.id, usage);
+                self.shared.scheduler.notify();
+            }
+            Err(error) => {
+                tracing::debug!(%error, backend = %self.id, "cannot query the backend's space usage");
             }
         }
     }

@@ -5,6 +5,7 @@
 //! filling up, `evacuation` moves them off a backend that is leaving, and `whole` maintains the last
 //! whole state of each backend.
 
+mod backlog;
 pub(super) mod evacuation;
 pub(super) mod held;
 pub(super) mod retention;

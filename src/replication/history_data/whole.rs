@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::backlog::BacklogTrend;
 use super::upload::upload;
 use crate::content::is_self_contained;
 use crate::metadata::{
@@ -59,6 +60,7 @@ struct Pursuit {
     /// Returns whether it has stored anything.
     upload: Option<JoinHandle<bool>>,
     has_upload_failed: bool,
+    backlog: BacklogTrend,
 }
 
 /// The contents of a point that have been superseded, and that a backend lacks.
@@ -178,6 +180,7 @@ impl WholePoints {
                 awaited: None,
                 upload: None,
                 has_upload_failed: false,
+                backlog: BacklogTrend::default(),
             });
             let mut step =
                 Step { whole: self, places: &places, place, points: &points, interval, pursuit };
@@ -197,6 +200,21 @@ impl WholePoints {
         pursuits.remove(id);
         self.set_alarm(id, None);
         self.namespace().whole.forget(id)
+    }
+
+    /// Returns the size of the contents that a backend's whole point has, and no file.
+    pub fn superseded_bytes(&self, id: &BackendId) -> Result<u64, MetadataError> {
+        let namespace = self.namespace();
+        let points = namespace.points.list();
+        let Some((point, _)) = points.whole_on(id).first().copied() else { return Ok(0) };
+
+        let mut bytes = 0u64;
+        namespace.whole.each_changed_content(point.number, &|_| Ok(false), &mut |root| {
+            let record = namespace.content(root)?.filter(|record| record.refs == 0);
+            bytes = bytes.saturating_add(record.map_or(0, |record| record.stored_bytes()));
+            Ok(())
+        })?;
+        Ok(bytes)
     }
 
     /// Returns the backends that are to hold every file, and whose replica records can be trusted.
@@ -296,6 +314,13 @@ fn next_point<'p>(points: &'p Points, place: &Candidate) -> Option<&'p RestorePo
         None => newest.files > 0,
     };
     is_wanted.then_some(newest)
+}
+
+fn outpaced(id: &BackendId) -> String {
+    format!(
+        "Files change faster than backend \"{id}\" receives them, so its last whole state does not \
+         advance"
+    )
 }
 
 /// One step of one backend towards its goal.
@@ -437,26 +462,39 @@ impl Step<'_> {
             let missing = self.whole.missing(self.places, id, goal.number)?;
             if missing.is_lost || missing.bytes > self.whole.goal_budget()? {
                 self.whole.namespace().whole.set_goal(id, None)?;
-                let cause = format!(
-                    "Files change faster than backend \"{id}\" receives them, so its last whole \
-                     state does not advance"
-                );
                 if is_ready {
-                    self.whole.set_alarm(id, Some(&cause));
+                    self.whole.set_alarm(id, Some(&outpaced(id)));
                 }
             }
         }
 
         if has_no_room {
             self.whole.set_alarm(id, self.obstruction()?.as_deref());
+        } else if is_ready && !self.place.paused && self.pursuit.awaited.is_none() {
+            self.watch_backlog();
         }
         Ok(())
+    }
+
+    /// Reports a backend that stays too far behind to get a goal.
+    fn watch_backlog(&mut self) {
+        let id = &self.place.id;
+        let lacking = self.whole.namespace().whole.lacking_count(id);
+        if lacking <= MAX_AWAITED {
+            return;
+        }
+
+        if let Some(has_shrunk) = self.pursuit.backlog.observe(self.points.clock.seconds(), lacking)
+        {
+            let is_stuck = !has_shrunk && !self.points.whole_on(id).is_empty();
+            self.whole.set_alarm(id, is_stuck.then(|| outpaced(id)).as_deref());
+        }
     }
 
     /// Says so if the whole point is what keeps the present files off the backend. If they would not
     /// fit without it either, nothing may suggest giving it up.
     fn obstruction(&self) -> Result<Option<String>> {
-        let superseded = self.superseded_bytes()?;
+        let superseded = self.whole.superseded_bytes(&self.place.id)?;
         let free = self.place.space.map_or(0, |(_, free)| free);
         if superseded == 0 || self.lacking_bytes()? > free.saturating_add(superseded) {
             return Ok(None);
@@ -495,20 +533,5 @@ impl Step<'_> {
         Ok(self.place.state == BackendState::Full
             || self.place.stopped
             || self.place.space.is_some_and(|(_, free)| free < bytes))
-    }
-
-    /// Returns the size of the contents that the backend's whole point has, and no file.
-    fn superseded_bytes(&self) -> Result<u64> {
-        let namespace = self.whole.namespace();
-        let marks = self.points.whole_on(&self.place.id);
-        let Some((point, _)) = marks.first() else { return Ok(0) };
-
-        let mut bytes = 0u64;
-        namespace.whole.each_changed_content(point.number, &|_| Ok(false), &mut |root| {
-            let record = namespace.content(root)?.filter(|record| record.refs == 0);
-            bytes = bytes.saturating_add(record.map_or(0, |record| record.stored_bytes()));
-            Ok(())
-        })?;
-        Ok(bytes)
     }
 }

@@ -107,6 +107,11 @@ fn point_that_loses_a_version_to_a_full_disk_leaves_the_list() {
     let incomplete: Vec<_> = all.filter(|one| one["incomplete"] == true).collect();
     assert!(matches!(incomplete[..], [only] if only["at"]["name"] == point), "{versions}");
 
+    assert!(volume.cairn(&["snapshot", "hold", &point]).ok().stderr.contains("incomplete"));
+    assert!(volume.cairn(&["snapshot", "ls"]).ok().stdout.contains("(incomplete)"));
+    assert_eq!(volume.status()["safety"]["holds"][0]["incomplete"], true);
+    assert!(!is_listed(&mount, &point));
+
     volume.cairn(&["restore", "/", "--at", &point]).fails(6, &["no longer stored", "/film"]);
     assert!(fs::read(mount.path("photo")).unwrap() == photo(0));
 }
@@ -114,7 +119,7 @@ fn point_that_loses_a_version_to_a_full_disk_leaves_the_list() {
 #[test]
 fn cache_keeps_unsent_versions_and_uploads_those_beyond_their_share() {
     let world = World::mountable();
-    let volume = cache(&world, &["b"], "min=1,target=1,level=LOCAL_DURABILITY", "96MiB");
+    let volume = cache(&world, &["b"], "min=1,target=1,level=LOCAL_DURABILITY", "32MiB");
     let mount = volume.mount();
     let points = save_unsent_versions(&volume, &mount, 4);
     volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
@@ -215,4 +220,27 @@ fn backend_on_a_full_disk_gives_up_its_whole_state_only_for_a_recorded_one() {
         let expected: &[&str] = if has_reserve { &["photo"] } else { &["film", "photo"] };
         assert_eq!(recover_whole(&world, &url), expected);
     }
+}
+
+#[test]
+fn uploads_resume_as_soon_as_gc_has_made_room() {
+    let world = World::mountable();
+    let url = format!("{}&capacity=20MiB", world.backend_url("usb"));
+    let (volume, mount) = whole_on(&world, &url);
+    mount.umount().ok();
+    volume.set(&["replication.probe_interval_s=3600"]);
+    let mount = volume.mount();
+    wait_until("the backend has counted its data", || {
+        volume.cairn(&["heal"]).may_fail();
+        volume.status()["backends"][1]["used_bytes"].as_u64() > Some(12_000_000)
+    });
+
+    fs::write(mount.path("film"), film(1)).unwrap();
+    wait_until("the old film is in the way", || {
+        volume.cairn(&["gc"]).ok().stderr.contains("keeps 11.4 MiB of earlier versions")
+    });
+    volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb", "--abandon-whole"]).ok();
+    wait_until("the backend is whole again", || {
+        volume.status()["safety"]["backends"][0]["complete"] == true
+    });
 }
