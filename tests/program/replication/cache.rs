@@ -115,12 +115,17 @@ fn small_cache_serves_all_files_within_budget() {
     });
     let most = over.into_inner();
     assert!(most <= 64 * MIB + SLACK, "{} MiB", most / MIB);
-    let stats = volume.cairn(&["stats"]).ok().stdout;
     let counter = |name: &str| -> u64 {
+        let stats = volume.cairn(&["stats"]).ok().stdout;
         let line = stats.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("no {name} in {stats}")).trim().parse().unwrap()
     };
-    assert!(counter("cairn_store_cache_evicted_bytes_total") >= 192 * MIB);
+    // A read does not wait long for an eviction, and then leaves its leaf of 1 MiB uncached. A pass
+    // counts its bytes when it ends, which can be after the last read.
+    wait_until("all data beyond the budget is accounted for", || {
+        let evicted = counter("cairn_store_cache_evicted_bytes_total");
+        evicted > 0 && evicted + counter("cairn_store_cache_passed_blocks_total") * MIB >= 192 * MIB
+    });
     assert!(counter("cairn_store_cache_filled_bytes_total") >= 64 * MIB);
     assert!(counter("cairn_store_block_misses_total") > 0);
     assert_eq!(
