@@ -2,6 +2,13 @@
 //!
 //! The kernel has two pairs of them, and reads the old flags with `FS_IOC_FSGETXATTR` to decide
 //! whether a change needs `CAP_LINUX_IMMUTABLE`. Both pairs must therefore agree.
+//!
+//! The kernel makes that check only for their exact numbers, and passes any other number on
+//! unchecked. So a number that differs in its size or direction must not be accepted.
+
+use std::ffi::c_long;
+
+use rustix::ioctl::{Opcode, opcode};
 
 use crate::metadata::InodeFlags;
 
@@ -9,6 +16,11 @@ use crate::metadata::InodeFlags;
 const XFLAG_SHIFT: u32 = 1;
 /// The size of `struct fsxattr`, which begins with the flags.
 const FSXATTR_BYTES: usize = 28;
+
+const GET_FLAGS: Opcode = opcode::read::<c_long>(b'f', 1);
+const SET_FLAGS: Opcode = opcode::write::<c_long>(b'f', 2);
+const GET_FSXATTR: Opcode = opcode::read::<[u8; FSXATTR_BYTES]>(b'X', 31);
+const SET_FSXATTR: Opcode = opcode::write::<[u8; FSXATTR_BYTES]>(b'X', 32);
 
 /// A supported ioctl.
 pub(super) enum Ioctl {
@@ -19,17 +31,15 @@ pub(super) enum Ioctl {
 impl Ioctl {
     pub fn decode(command: u32, input: &[u8], output_bytes: u32) -> Result<Self, fuser::Errno> {
         let bytes = FSXATTR_BYTES.min(output_bytes as usize);
-        // The other two bytes, direction and size, depend on the architecture.
-        let [_, _, group, number] = command.to_be_bytes();
-        match (group, number, input.split_first_chunk()) {
-            (b'f', 1, None) => Ok(Self::GetFlags { shift: 0, bytes }),
-            (b'X', 31, None) => Ok(Self::GetFlags { shift: XFLAG_SHIFT, bytes }),
-            (b'f', 2, Some((bits, _))) => Self::setting(u32::from_ne_bytes(*bits)),
-            (b'X', 32, Some((bits, rest))) if rest.iter().all(|byte| *byte == 0) => {
+        match (command, input.split_first_chunk()) {
+            (GET_FLAGS, None) => Ok(Self::GetFlags { shift: 0, bytes }),
+            (GET_FSXATTR, None) => Ok(Self::GetFlags { shift: XFLAG_SHIFT, bytes }),
+            (SET_FLAGS, Some((bits, _))) => Self::setting(u32::from_ne_bytes(*bits)),
+            (SET_FSXATTR, Some((bits, rest))) if rest.iter().all(|byte| *byte == 0) => {
                 Self::setting(u32::from_ne_bytes(*bits) << XFLAG_SHIFT)
             }
             // A project or an extent size.
-            (b'X', 32, _) => Err(fuser::Errno::EOPNOTSUPP),
+            (SET_FSXATTR, _) => Err(fuser::Errno::EOPNOTSUPP),
             _ => Err(fuser::Errno::ENOTTY),
         }
     }
