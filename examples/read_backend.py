@@ -290,8 +290,16 @@ def tree_of(state):
     return sorted(paths, key=lambda entry: entry[0].split(b"/"))
 
 
+def remove_acls(directory):
+    for name in set(os.listxattr(directory)) & {"system.posix_acl_access", "system.posix_acl_default"}:
+        os.chmod(directory, 0o700)
+        os.removexattr(directory, name)
+
+
 def make(place, state, paths, into):
     made = {}
+    # Everything is private until it gets its saved permissions.
+    os.umask(0o077)
     top = os.fsencode(into)
     attributes = {}
     for (ino, name), row in state["xattrs"].items():
@@ -302,7 +310,8 @@ def make(place, state, paths, into):
             os.link(made[ino], at, follow_symlinks=False)
             continue
         if kind == "directory":
-            os.makedirs(at, exist_ok=True)
+            os.makedirs(at, mode=0o700, exist_ok=True)
+            remove_acls(at)
         elif kind == "symlink":
             os.symlink(inode["target"], at)
         elif kind == "file":

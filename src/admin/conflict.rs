@@ -56,7 +56,8 @@ impl Operation for CompareConflict {
 impl Operation for CheckoutConflict {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout> {
         let conflict = find(&volume.checkpointer.diverged_heads(), self.id.as_ref())?;
-        Ok(Checkout { volume: checkout(volume, &conflict)?, id: conflict.id })
+        let dir = crate::types::named_path(&checkout(volume, &conflict)?);
+        Ok(Checkout { volume: dir, id: conflict.id })
     }
 }
 

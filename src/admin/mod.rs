@@ -21,6 +21,7 @@ pub(crate) mod operation;
 pub(crate) mod pin;
 pub(crate) mod policy;
 pub(crate) mod quota;
+pub(crate) mod remote;
 pub(crate) mod restore_points;
 pub(crate) mod schedule;
 pub(crate) mod settings;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::operation::{Context, Operation, Registered, register};
 use super::policy::rules;
-use crate::config::{Config, ConfigError, Upkeep};
+use crate::config::{Config, ConfigError, Settings, Upkeep};
 use crate::metadata::EventKind;
 use crate::protocol::operations::settings::{
     ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings, SetSettings, VolumeSettings,
@@ -12,6 +12,7 @@ use crate::protocol::operations::settings::{
 use crate::protocol::request::{decode, encode};
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::volume::settings::protections::Protections;
+use crate::volume::settings::unconfirmed::Unconfirmed;
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
 
@@ -31,8 +32,9 @@ impl Operation for SetSettings {
             // Validate the policy before changing anything.
             rules::changed_policy(volume, &policy)?;
         }
-        // The backup folders are read from the file for each request.
-        let is_live = |key: &str| Upkeep::has(key) || key == "backup.folders";
+        // These are read from the file for each request.
+        let on_demand = ["backup.folders", "access.http_sources", "access.trust_network"];
+        let is_live = |key: &str| Upkeep::has(key) || on_demand.contains(&key);
         let at_next_mount = values.keys().filter(|key| !is_live(key)).cloned().collect();
         if !values.is_empty() {
             for key in change(volume, &values)? {
@@ -56,23 +58,59 @@ impl Operation for ConfirmSettings {
             let text = "settings cannot be confirmed over HTTP\nhint: use `cairn config confirm`";
             return Err(Error::new(ErrorCode::Denied, text));
         }
-        let mut all = Protections::disabled(&volume.dir)?;
         let mut confirmed = ConfirmedSettings::default();
-        if self.discard {
-            confirmed.discarded = all.names();
-        } else {
-            all = all.enable(&volume.dir)?;
-            volume.hooks.add(&all.hooks);
-            confirmed.enabled = all.names();
-        }
-        Protections::default().store_disabled(&volume.dir)?;
-        confirmed.not_restored = all.omitted;
-        for name in &confirmed.enabled {
-            record_event(volume, EventKind::SettingChanged, name, "confirmed after a recovery");
-        }
+        settle_received(volume, &self, &mut confirmed)?;
+        settle_recovered(volume, self.discard, &mut confirmed)?;
         volume.registry.activity().note();
         Ok(confirmed)
     }
+}
+
+/// Enables or discards what other nodes have sent.
+fn settle_received(
+    volume: &Volume,
+    request: &ConfirmSettings,
+    confirmed: &mut ConfirmedSettings,
+) -> Result<()> {
+    let set = |key: &str, text| change(volume, &[(key.to_owned(), text)].into()).map(drop);
+    let all = Unconfirmed::settle(&volume.dir, request.discard, request.reviewed.as_deref(), &set)?;
+    let names = all.protections().names();
+    if request.discard {
+        confirmed.discarded.extend(names);
+        confirmed.discarded.extend(all.backend_changes.iter().map(Unconfirmed::describe));
+        return Ok(());
+    }
+
+    if !names.is_empty() {
+        volume.hooks.set(Settings::load(&volume.dir).map_err(failed)?.config.hooks);
+    }
+    for name in &names {
+        record_event(volume, EventKind::SettingChanged, name, "confirmed from another node");
+    }
+    confirmed.enabled.extend(names);
+    confirmed.backend_changes = all.backend_changes;
+    Ok(())
+}
+
+/// Enables or discards what a recovery has disabled.
+fn settle_recovered(
+    volume: &Volume,
+    discard: bool,
+    confirmed: &mut ConfirmedSettings,
+) -> Result<()> {
+    let mut all = Protections::disabled(&volume.dir)?;
+    if discard {
+        confirmed.discarded.extend(all.names());
+    } else {
+        all = all.enable(&volume.dir)?;
+        volume.hooks.add(&all.hooks);
+        for name in all.names() {
+            record_event(volume, EventKind::SettingChanged, &name, "confirmed after a recovery");
+            confirmed.enabled.push(name);
+        }
+    }
+    confirmed.not_restored = all.omitted;
+    Protections::default().store_disabled(&volume.dir)
 }
 
 /// Returns the volume's policy and its replication and capacity settings.

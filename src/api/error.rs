@@ -168,8 +168,8 @@ impl From<Error> for Problem {
             ErrorCode::Changed => ProblemCode::Changed,
             ErrorCode::Denied => ProblemCode::Forbidden,
         };
-        let hint =
-            failure.hint().filter(|_| code == ProblemCode::Busy).unwrap_or(code.hint()).to_owned();
+        let has_own_hint = matches!(code, ProblemCode::Busy | ProblemCode::Forbidden);
+        let hint = failure.hint().filter(|_| has_own_hint).unwrap_or(code.hint()).to_owned();
         Self::new(code, failure).hint(hint)
     }
 }

@@ -167,6 +167,7 @@ impl Provider {
     }
 
     async fn send(&self, message: Message) -> Result<Value, Problem> {
+        let message = message.sent_over_http();
         self.run(move |handler| handler.call(&message, 0, &mut |_| {})).await
     }
 
@@ -225,7 +226,7 @@ impl Provider {
         (what, request): (&str, impl IntoMessage),
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
-        let message = request.into_message()?;
+        let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
         self.jobs.change(&self.handler, caller, (what, message), key).await
     }
@@ -236,7 +237,7 @@ impl Provider {
         caller: &Caller,
         (what, request): (&str, impl IntoMessage),
     ) -> Result<Job, Problem> {
-        let message = request.into_message()?;
+        let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
         self.jobs.run_job(&self.handler, caller, (what, message)).await
     }

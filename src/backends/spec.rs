@@ -19,6 +19,7 @@ use super::url_input::{self, parse_input};
 use super::url_options::UrlOptions;
 use crate::types::BackendId;
 use crate::types::input::timetable::Timetable;
+use crate::types::input::word::keyword;
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
 /// kind and so has no descriptor to consult.
@@ -304,16 +305,50 @@ impl BackendSpec {
     /// following them could send local credentials to the manifest's author.
     #[must_use]
     pub fn without_auth(&self) -> Self {
-        self.keeping(|key| self.role_of(key) != SettingRole::Credential, &[])
+        // Loading `cairn.toml` corrects the spelling of a URL, which could reveal such a setting.
+        let url = Self::configured_url(&self.url).unwrap_or_else(|_| self.url.clone());
+        let spec = Self { id: self.id.clone(), url };
+        spec.keeping(|key| spec.role_of(key) != SettingRole::Credential, &[])
+    }
+
+    /// Returns each setting that names a command, a program's options or a secret of this machine,
+    /// as `KEY=VALUE`.
+    pub(crate) fn local_sources(&self) -> Vec<String> {
+        let sources = self.settings_where(|key| self.role_of(key) == SettingRole::Credential);
+        sources.into_iter().map(|(key, value)| format!("{key}={value}")).collect()
+    }
+
+    /// Returns whether both would send their credentials to the same servers.
+    pub(crate) fn has_servers_of(&self, other: &Self) -> bool {
+        let servers = |spec: &Self| {
+            let url = Url::parse(&spec.url).ok()?;
+            let host = kind_for_scheme(url.scheme())?.has_host.then(|| url.authority().to_owned());
+            Some((url.scheme().to_owned(), host, spec.settings_where(|key| spec.names_server(key))))
+        };
+        servers(self).is_some_and(|own| Some(own) == servers(other))
+    }
+
+    fn settings_where(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
+        let url = Url::parse(&self.url);
+        let wanted = url.iter().flat_map(Url::query_pairs).filter(|(key, _)| is_wanted(key));
+        wanted.map(|(key, value)| (key.into_owned(), value.into_owned())).collect()
+    }
+
+    /// Returns the kind's description of the setting `key`, in any spelling.
+    fn described(&self, key: &str) -> Option<&'static Setting> {
+        kind_for_scheme(Url::parse(&self.url).ok()?.scheme())?.setting(&keyword(key))
     }
 
     /// Returns the role that this backend's kind gives to the setting `key`.
     fn role_of(&self, key: &str) -> SettingRole {
-        if CREDENTIAL_KEYS.contains(&key) {
+        if CREDENTIAL_KEYS.contains(&keyword(key).as_str()) {
             return SettingRole::Credential;
         }
-        let kind = Url::parse(&self.url).ok().and_then(|url| kind_for_scheme(url.scheme()));
-        kind.and_then(|kind| kind.setting(key)).map_or(SettingRole::Ordinary, |found| found.role)
+        self.described(key).map_or(SettingRole::Ordinary, |found| found.role)
+    }
+
+    fn names_server(&self, key: &str) -> bool {
+        self.described(key).is_some_and(|found| found.names_server)
     }
 
     /// Returns whether the setting `key` controls connection or authentication.
@@ -326,12 +361,18 @@ impl BackendSpec {
     #[must_use]
     pub fn with_auth_of(&self, other: &Self) -> Self {
         let Ok(from) = Url::parse(&other.url) else { return self.clone() };
+        // This URL may come from a backend, and must not choose who receives the credentials.
+        let is_foreign = |key: &str| {
+            other.names_server(key)
+                && self.settings_where(|one| one == key) != other.settings_where(|one| one == key)
+        };
+        let is_taken = |key: &str| other.is_access_setting(key) || is_foreign(key);
         let taken: Vec<(String, String)> = from
             .query_pairs()
-            .filter(|(key, _)| other.is_access_setting(key))
+            .filter(|(key, _)| is_taken(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        self.keeping(|key| !self.is_access_setting(key) && !other.is_access_setting(key), &taken)
+        self.keeping(|key| !self.is_access_setting(key) && !is_taken(key), &taken)
     }
 
     /// Returns this backend with the address and settings of `other`. Settings that `other` omits,

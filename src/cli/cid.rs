@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use serde::Serialize;
 
-use super::client::Target;
+use super::client::{Target, mount_containing};
 use super::output::{Output, Progress};
 use crate::content::{
     DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
@@ -78,11 +78,12 @@ pub(super) fn cid(
 /// Prefers the extended attribute, which is available to anyone who can read the file. Falls back
 /// to the daemon for symlinks, on which the kernel does not support `user.` attributes.
 fn cid_in_mount(path: &Path) -> Result<Option<String>> {
-    let Some((target, inner)) = Target::try_of_path(path)? else { return Ok(None) };
+    let Some((volume, inner)) = mount_containing(path)? else { return Ok(None) };
     let mut value = [0; 256];
     match rustix::fs::lgetxattr(path, "user.cairn.cid", &mut value[..]) {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
         Err(Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP) => {
+            let target = Target::of_volume(Some(volume))?;
             Ok(Some(target.call(&GetCid { path: inner }, &Output::new(true))?.cid))
         }
         Err(Errno::NOENT) => {

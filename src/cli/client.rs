@@ -5,22 +5,23 @@
 //! is `$CAIRN_VOLUME`, then the mount that holds the working directory, then the default volume.
 //!
 //! Commands use the daemon's control socket. If no daemon is running, this process opens the volume
-//! and executes the command itself.
+//! and executes the command itself. Selecting another user's volume makes root act as that user
+//! (`owner`).
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use serde_json::Value;
 
 use super::args::path::expand_home;
+use super::exit::termination_flag;
 use super::output::{Output, print_repeats};
+use super::owner::enter_volume;
 use crate::daemon::offline;
 use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
 use crate::protocol::socket::send;
-use crate::runtime::Worker;
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{Suggestion, printable};
 use crate::volume::identity::{Identity, Lock, default_volume};
@@ -127,6 +128,39 @@ fn from_root(path: &Path) -> PathBuf {
         .collect()
 }
 
+/// Returns the directory of the mounted volume that contains `path` and the path relative to its
+/// root, or `None` if `path` is not in a mount. The volume may be another user's.
+pub(super) fn mount_containing(path: &Path) -> Result<Option<(PathBuf, Vec<u8>)>> {
+    let absolute = std::path::absolute(path).map_err(failed)?;
+    // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
+    let resolved = match (absolute.parent(), absolute.file_name()) {
+        (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
+        _ => absolute.canonicalize(),
+    };
+    let absolute = resolved.unwrap_or(absolute);
+    let holders = mounts().into_iter().filter_map(|mount| {
+        let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
+        Some((below, mount))
+    });
+    // The innermost mount wins, and the newest of those on one mountpoint.
+    let holder = holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()));
+    Ok(holder.map(|(below, mount)| {
+        let is_top = below.as_os_str().is_empty();
+        let inner = if is_top { mount.root } else { mount.root.join(below) };
+        (mount.volume, inner.into_os_string().into_vec())
+    }))
+}
+
+fn volume_of_working_directory() -> Option<PathBuf> {
+    // A deleted working directory is in no mount.
+    Some(mount_containing(Path::new(".")).ok()??.0)
+}
+
+/// Returns why a directory shows no volume. It reads no identity, which may be another user's.
+fn missing_identity(dir: &Path) -> Option<Error> {
+    if Identity::exists(dir) { None } else { Identity::load(dir).err().map(Error::from) }
+}
+
 /// The volume that receives a command.
 pub(super) struct Target {
     volume: PathBuf,
@@ -163,10 +197,10 @@ impl Target {
         }
         let target = Self::of_volume(volume)?;
         let inner = from_root(path);
-        let in_mount = match (path.components().next(), Self::try_of_path(path)?) {
+        let in_mount = match (path.components().next(), mount_containing(path)?) {
             (Some(Component::CurDir | Component::ParentDir), found) => found,
             // Every relative path is in a mount if the working directory is.
-            (Some(Component::Normal(_)), _) if Self::of_working_directory().is_some() => None,
+            (Some(Component::Normal(_)), _) if volume_of_working_directory().is_some() => None,
             (_, found) => found.filter(|_| !target.mounted_path_exists(&inner)),
         };
         match in_mount {
@@ -175,27 +209,10 @@ impl Target {
         }
     }
 
-    /// Returns the mounted volume that contains `path` and the path relative to its root, or `None`
-    /// if `path` is not in a mount.
+    /// Like [`mount_containing`], and selects that volume.
     pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>> {
-        let absolute = std::path::absolute(path).map_err(failed)?;
-        // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
-        let resolved = match (absolute.parent(), absolute.file_name()) {
-            (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
-            _ => absolute.canonicalize(),
-        };
-        let absolute = resolved.unwrap_or(absolute);
-        let holders = mounts().into_iter().filter_map(|mount| {
-            let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
-            Some((below, mount))
-        });
-        // The innermost mount wins, and the newest of those on one mountpoint.
-        let holder = holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()));
-        Ok(holder.map(|(below, mount)| {
-            let is_top = below.as_os_str().is_empty();
-            let inner = if is_top { mount.root } else { mount.root.join(below) };
-            (Self { volume: mount.volume }, inner.into_os_string().into_vec())
-        }))
+        let Some((dir, inner)) = mount_containing(path)? else { return Ok(None) };
+        Ok(Some((Self { volume: enter_volume(&dir)? }, inner)))
     }
 
     /// Selects the volume that `--volume` names, or the implied one for `None`.
@@ -205,8 +222,8 @@ impl Target {
             return Self::implied();
         };
         let named = expand_home(named).map_err(usage)?;
-        match Self::try_of_path(&named)? {
-            Some((mounted, inner)) if inner.is_empty() => return Ok(mounted),
+        match mount_containing(&named)? {
+            Some((dir, inner)) if inner.is_empty() => return Self::of_directory(&dir),
             _ if Identity::exists(&named) => {}
             _ => {
                 if let Ok(resolved) = named.canonicalize()
@@ -225,34 +242,32 @@ impl Target {
         let Some(path) = path else { return Self::of_volume(volume) };
         let (holder, _) = Self::of_path(&path)?;
         match volume {
-            Some(_) => Self::of_volume(volume)?.agreeing_with(&holder, &path),
+            Some(_) => Self::of_volume(volume)?.agreeing_with(&holder.volume, &path),
             None => Ok(holder),
         }
     }
 
     fn of_directory(dir: &Path) -> Result<Self> {
         let volume = std::path::absolute(dir).map_err(failed)?;
-        match Identity::load(&volume) {
-            Ok(_) => Ok(Self { volume }),
-            Err(failure) if failure.code == ErrorCode::NotFound && !mounts().is_empty() => {
-                Err(volume_not_found(&failure.message))
+        match missing_identity(&volume) {
+            Some(failure) if failure.code == ErrorCode::NotFound && !mounts().is_empty() => {
+                return Err(volume_not_found(&failure.to_string()));
             }
-            Err(failure) => Err(failure.into()),
+            Some(failure) => return Err(failure),
+            None => {}
         }
-    }
-
-    fn of_working_directory() -> Option<Self> {
-        // A deleted working directory is in no mount.
-        Some(Self::try_of_path(Path::new(".")).ok()??.0)
+        let volume = enter_volume(&volume)?;
+        Identity::load(&volume)?;
+        Ok(Self { volume })
     }
 
     /// Selects the volume of a command that names none.
     fn implied() -> Result<Self> {
-        if let Some(mounted) = Self::of_working_directory() {
-            return Ok(mounted);
+        if let Some(mounted) = volume_of_working_directory() {
+            return Self::of_directory(&mounted);
         }
         let default = default_volume();
-        if matches!(Identity::load(&default), Err(failure) if failure.code == ErrorCode::NotFound) {
+        if missing_identity(&default).is_some_and(|failure| failure.code == ErrorCode::NotFound) {
             return Err(volume_not_found(&format!(
                 "no volume was named, the working directory is not in a mount, and there is no \
                  default volume in {}",
@@ -263,14 +278,14 @@ impl Target {
     }
 
     /// Fails unless `holder`, the volume that `path` names, is this volume.
-    fn agreeing_with(self, holder: &Self, path: &Path) -> Result<Self> {
-        if is_same_directory(&self.volume, &holder.volume) {
+    fn agreeing_with(self, holder: &Path, path: &Path) -> Result<Self> {
+        if is_same_directory(&self.volume, holder) {
             return Ok(self);
         }
         Err(usage(format!(
             "{} belongs to the volume {}, but --volume names {}\nhint: name only one of them",
             printable(&path.to_string_lossy()),
-            holder.volume.display(),
+            holder.display(),
             self.volume.display()
         )))
     }
@@ -286,7 +301,7 @@ impl Target {
         self.mountpoint().is_some_and(|root| root.join(inner).symlink_metadata().is_ok())
     }
 
-    /// Returns the volume directory.
+    /// Returns the volume directory. [`crate::types::named_path`] gives its name for the user.
     pub fn volume(&self) -> &Path {
         &self.volume
     }
@@ -374,31 +389,4 @@ impl Target {
 
 fn intent_of(request: &impl Request) -> Intent {
     if request.is_read_only() { Intent::Inspect } else { Intent::Own }
-}
-
-/// Returns a flag that is set on SIGINT or SIGTERM. After this call, those signals do not terminate
-/// the process.
-pub(super) fn termination_flag() -> Result<Arc<AtomicBool>> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let failed = |error: std::io::Error| Error::new(ErrorCode::Failed, error.to_string());
-    let terminated = Arc::<AtomicBool>::default();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(failed)?;
-    let (mut interrupt, mut terminate) = {
-        let _inside = runtime.enter();
-        let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        (interrupt, signal(SignalKind::terminate()).map_err(failed)?)
-    };
-    let flag = Arc::clone(&terminated);
-    let wait = move || {
-        runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-        });
-        flag.store(true, Ordering::Release);
-    };
-    Worker::new("cairn-signals").run(wait).map_err(failed)?;
-    Ok(terminated)
 }

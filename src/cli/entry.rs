@@ -11,6 +11,9 @@ use super::verbs::run;
 /// Runs `cairn` or `mount.cairn`.
 #[must_use]
 pub fn main() -> ExitCode {
+    if let Err(failure) = super::owner::drop_privileges() {
+        return finish(&failure);
+    }
     let words: Vec<OsString> = std::env::args_os().collect();
     let called = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
     let words = match called.and_then(|name| name.to_str()) {
@@ -23,6 +26,7 @@ pub fn main() -> ExitCode {
         }
         _ => words,
     };
+    super::owner::set_command_line(&words);
     let arguments = match parse(words) {
         Ok(arguments) => arguments,
         Err(ParseError::Volume(failure)) => return finish(&failure),

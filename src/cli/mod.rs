@@ -20,6 +20,7 @@ mod http;
 mod key;
 mod mount;
 mod output;
+mod owner;
 mod pins;
 mod policy;
 mod publish;

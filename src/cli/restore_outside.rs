@@ -1,14 +1,20 @@
 //! `cairn restore --to` with a destination outside the volume.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use tempfile::TempDir;
+
 use super::client::Target;
-use super::output::{Output, shown};
+use super::output::{Output, print_stderr, shown};
 use crate::protocol::operations::restore_points::{LocateVersion, LocatedVersion, RestoredPath};
+use crate::runtime::{
+    Directory, descriptor_path, if_exists, open_entry, remove_default_acl, rename_new,
+};
 use crate::types::Suggestion;
 use crate::types::error::{Result, failed, usage};
 
@@ -32,17 +38,32 @@ pub(super) fn copy_out(
         ))
     })?;
     let LocatedVersion { path, report } = target.call(request, output)?;
-    let from = mountpoint.join(OsStr::from_bytes(&path));
+    let cannot_copy = |error| failed(format!("cannot restore to {shown}: {error}"));
+    let mount = Directory::open(&mountpoint).map_err(cannot_copy)?;
+    let from = mount.entry(OsStr::from_bytes(&path));
+    let staging = Staging::beside(to).map_err(cannot_copy)?;
 
     let mut copy = Command::new("cp");
-    copy.args(["-a", "-T", "--"]).arg(&from).arg(to);
-    let status = copy.status().map_err(|error| failed(format!("cannot run cp: {error}")))?;
+    copy.args(["-a", "-T", "--"]).arg(for_child(&from)).arg(for_child(&staging.copy()));
+    let result = copy.output().map_err(|error| failed(format!("cannot run cp: {error}")))?;
+    let status = result.status;
+    let complaints = String::from_utf8_lossy(&result.stderr)
+        .replace(&*for_child(&staging.copy()).to_string_lossy(), &shown)
+        .replace(
+            &*for_child(&mount.itself()).to_string_lossy(),
+            &format!("{}/", mountpoint.display()),
+        );
+    complaints.lines().for_each(print_stderr);
+
     if status.success() && report.lost_files == 0 {
+        staging.publish().map_err(cannot_copy)?;
         return Ok(RestoredPath { path: shown, ..report });
     }
 
-    let is_created = to.symlink_metadata().is_ok();
-    let copied = if is_created { remove_truncated(&from, to) } else { Ok(Copied::default()) };
+    let is_created = staging.copy().symlink_metadata().is_ok();
+    let copied =
+        if is_created { remove_truncated(&from, &staging.copy()) } else { Ok(Copied::default()) };
+    staging.publish().map_err(cannot_copy)?;
     let copied = copied.map_err(|error| {
         failed(format!("{shown} is incomplete, and may contain truncated files: {error}"))
     })?;
@@ -58,6 +79,61 @@ pub(super) fn copy_out(
     // `cp` has named each file that it could not copy.
     let state = if to.symlink_metadata().is_ok() { "is incomplete" } else { "was not created" };
     Err(failed(format!("{} {state}, for the reasons above", done.path)))
+}
+
+/// Returns the form of a path through one of this process's descriptors that its child can use.
+fn for_child(path: &Path) -> PathBuf {
+    let own = Path::new("/proc/self");
+    let absolute = own.read_link().map(|id| Path::new("/proc").join(id));
+    let below = path.as_os_str().as_bytes().strip_prefix(b"/proc/self/");
+    match absolute.ok().zip(below) {
+        Some((own, below)) => own.join(OsStr::from_bytes(below)),
+        None => path.to_owned(),
+    }
+}
+
+/// A private directory beside the destination. In it, the copy inherits no ACL, and nobody can read
+/// or redirect it before it has its permissions.
+struct Staging {
+    /// Dropped first, because its path leads through `parent`.
+    _temporary: TempDir,
+    directory: Directory,
+    parent: Directory,
+    name: OsString,
+}
+
+impl Staging {
+    fn beside(to: &Path) -> io::Result<Self> {
+        let to = std::path::absolute(to)?;
+        let (parent, name) = to.parent().zip(to.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let parent = Directory::open(parent)?;
+
+        let mut builder = tempfile::Builder::new();
+        builder.prefix(".cairn-restore-").permissions(fs::Permissions::from_mode(0o700));
+        // The library's message names the descriptor's path, which means nothing to the user.
+        let temporary = builder.tempdir_in(parent.itself()).map_err(|error| error.kind())?;
+        let directory = parent.private(temporary.path().file_name().unwrap_or_default())?;
+        remove_default_acl(&directory)?;
+        Ok(Self { _temporary: temporary, directory, parent, name: name.to_owned() })
+    }
+
+    fn copy(&self) -> PathBuf {
+        self.directory.entry(&self.name)
+    }
+
+    /// Moves the copy to the destination, if there is one.
+    fn publish(self) -> io::Result<()> {
+        let Some(copy) = if_exists(open_entry(&self.copy()))? else { return Ok(()) };
+        let opened = descriptor_path(&copy);
+        let found = opened.metadata()?;
+        // A directory must be writable to get another parent.
+        let is_sealed = found.is_dir() && found.mode() & 0o200 == 0;
+        if is_sealed {
+            fs::set_permissions(&opened, fs::Permissions::from_mode(found.mode() | 0o200))?;
+        }
+        rename_new(&self.copy(), &self.parent.entry(&self.name))?;
+        if is_sealed { fs::set_permissions(&opened, found.permissions()) } else { Ok(()) }
+    }
 }
 
 /// The files of a copy.

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::args::path::expand_home;
 use super::args::time::check_time_zone;
-use super::client::Target;
+use super::client::{Target, is_same_directory, mount_containing};
 use super::output::{Output, or_dash};
 use super::restore_outside::copy_out;
 use super::table::Table;
@@ -243,7 +243,9 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let (target, path) = Target::of_path_in(&typed, volume.clone())?;
     if let Some(to) = to.as_deref().filter(|_| volume.is_none()) {
         let to = expand_home(to.to_owned()).map_err(usage)?;
-        if Target::try_of_path(&to)?.is_none_or(|(holder, _)| holder.volume() != target.volume()) {
+        if mount_containing(&to)?
+            .is_none_or(|(holder, _)| !is_same_directory(&holder, target.volume()))
+        {
             let done = copy_out(&target, &LocateVersion { path, at }, &to, output)?;
             output.lines(&done, &restored_lines(&done));
             return restore_outcome(&done);

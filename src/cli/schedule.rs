@@ -132,7 +132,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     let has_keys = !arguments.encrypt_to.is_empty()
         || arguments.identity.is_some()
         || arguments.passphrase_file.is_some();
-    if !has_keys && arguments.to.is_some() && std::env::var_os(PASSPHRASE_VARIABLE).is_some() {
+    if !has_keys && arguments.to.is_some() && super::owner::was_set(PASSPHRASE_VARIABLE) {
         return Err(usage(format!(
             "a schedule cannot use {PASSPHRASE_VARIABLE}, so its backups would not be encrypted\n\
              hint: pass --passphrase-file FILE, or unset the variable"

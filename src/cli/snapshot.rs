@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
-use super::client::Target;
+use super::client::{Target, mount_containing};
 use super::output::{Output, shell_word, shown};
 use super::table::Table;
 use crate::protocol::operations::snapshot::{
@@ -111,12 +111,15 @@ fn is_directory_argument(word: &str) -> Result<bool> {
     }
     let path = Path::new(word);
     let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let is_mountpoint = Target::try_of_path(&resolved)?.is_some_and(|(_, inner)| inner.is_empty());
+    let is_mountpoint = mount_containing(&resolved)?.is_some_and(|(_, inner)| inner.is_empty());
     if !is_mountpoint && !Identity::exists(path) {
         return Ok(false);
     }
     let Ok(implied) = Target::of_volume(None) else { return Ok(true) };
-    let (quoted, volume) = (shell_word(word), shell_word(&implied.volume().to_string_lossy()));
+    let (quoted, volume) = (
+        shell_word(word),
+        shell_word(&crate::types::named_path(implied.volume()).to_string_lossy()),
+    );
     Err(usage(format!(
         "`{}` can be a snapshot name or a volume\nhint: for the volume, run `cairn snapshot create \
          --volume {quoted}`; for the name, add `--volume {volume}`",

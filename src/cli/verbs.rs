@@ -284,7 +284,7 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: TrashVerb,
     },
-    /// Show the nodes of a cluster, or change its leader or members.
+    /// Set up a cluster, show its nodes, or change its leader or members.
     Cluster {
         #[command(subcommand)]
         verb: ClusterVerb,

@@ -25,6 +25,8 @@ pub(super) struct Key {
     pub kind: Kind,
     #[cfg_attr(not(test), expect(dead_code, reason = "a test generates the reference page"))]
     pub description: &'static str,
+    /// See [`is_owner_only`].
+    is_owner_only: bool,
 }
 
 impl Key {
@@ -34,7 +36,11 @@ impl Key {
         kind: Kind,
         description: &'static str,
     ) -> Self {
-        Self { section, name, kind, description }
+        Self { section, name, kind, description, is_owner_only: false }
+    }
+
+    const fn owner_only(self) -> Self {
+        Self { is_owner_only: true, ..self }
     }
 
     /// Returns the setting, or an error that suggests the one that was probably meant.
@@ -51,6 +57,13 @@ impl Key {
     pub(super) fn variable(&self) -> String {
         format!("CAIRN_{}_{}", self.section, self.name).to_uppercase()
     }
+}
+
+/// Returns whether a `section.key`, in any spelling, names a file of this machine or decides who has
+/// access to it. No HTTP client, backend or other node may set it.
+pub(crate) fn is_owner_only(name: &str) -> bool {
+    let name = keyword(name);
+    KEYS.iter().any(|key| key.is_owner_only && key.full_name() == name)
 }
 
 /// Returns the error for a key that `section` does not have. `section` is empty at the top level.
@@ -150,7 +163,8 @@ pub(super) const KEYS: &[Key] = &[
         List,
         "Absolute paths of the directories in which the API and the dashboard may use backup \
          targets.",
-    ),
+    )
+    .owner_only(),
     Key::new(
         "store",
         "role",
@@ -329,36 +343,68 @@ pub(super) const KEYS: &[Key] = &[
         "listen",
         Address,
         "Address of the API and the dashboard; empty disables them.",
-    ),
-    Key::new("http", "cert", Path, "PEM certificate chain for TLS, which remote access requires."),
-    Key::new("http", "key", Path, "PEM private key of the certificate."),
+    )
+    .owner_only(),
+    Key::new("http", "cert", Path, "PEM certificate chain for TLS, which remote access requires.")
+    .owner_only(),
+    Key::new("http", "key", Path, "PEM private key of the certificate.")
+    .owner_only(),
     Key::new(
         "http",
         "hosts",
         List,
         "Host names that clients use for this machine. IP addresses and localhost are always \
          accepted.",
-    ),
+    )
+    .owner_only(),
     Key::new(
         "http",
         "insecure",
         Boolean,
         "Whether remote access is allowed without a certificate, for use behind a proxy that \
          terminates TLS.",
-    ),
+    )
+    .owner_only(),
     Key::new(
         "http",
         "rate",
         U32,
         "Requests per second for each client, with bursts of ten times as many; 0 disables the \
          limit.",
-    ),
+    )
+    .owner_only(),
     Key::new(
         "http",
         "gateway",
         Text,
         "Public IPFS gateway for the dashboard's links to files on IPFS backends.",
-    ),
+    )
+    .owner_only(),
+    Key::new(
+        "access",
+        "mount_flags",
+        Text,
+        "Those of `nosuid`, `nodev` and `noexec` that every mount gets, or `none`. `cairn adopt` \
+         takes them from the folder. The mount options `suid`, `dev` and `exec` lift them.",
+    )
+    .owner_only(),
+    Key::new(
+        "access",
+        "http_sources",
+        List,
+        "Sources of credentials that HTTP clients may give to any backend, such as \
+         `auth=file:/etc/cairn/s3.keys`. A final `*` stands for any text, so `*` alone lets a \
+         token run commands.",
+    )
+    .owner_only(),
+    Key::new(
+        "access",
+        "trust_network",
+        Boolean,
+        "Whether this node takes hooks, tokens, schedules and sources of credentials from other \
+         nodes without confirmation, and allows setuid programs and devices, although etcd is open.",
+    )
+    .owner_only(),
     Key::new(
         "log",
         "level",

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::access::{self, AccessConfig};
 use super::backups::sections::{BACKUP, BackupConfig, RESTORE_POINTS, RestorePointsConfig};
 use super::commit;
 use super::commit::CommitConfig;
@@ -74,7 +75,8 @@ impl Config {
         let (settings, mut origins) = Self::load_settings(volume, environment)?;
         // Callers look up each key in the `Config`.
         origins.retain(|key, _| {
-            !matches!(key.split('.').next(), Some(commit::SECTION | RESTORE_POINTS | BACKUP))
+            let section = key.split('.').next().unwrap_or_default();
+            !matches!(section, commit::SECTION | RESTORE_POINTS | BACKUP | access::SECTION)
         });
         Ok((settings.config, origins))
     }
@@ -118,6 +120,9 @@ impl Config {
         let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(undecodable)?;
         let backup: BackupConfig = take_section(&mut table, BACKUP).map_err(undecodable)?;
         backup.check().map_err(|error| invalid(error.into()))?;
+        let access: AccessConfig =
+            take_section(&mut table, access::SECTION).map_err(undecodable)?;
+        access.check().map_err(|error| invalid(error.into()))?;
         let schedules = parse_schedules(&mut table, &source)?;
         commit.check().map_err(|error| invalid(error.into()))?;
         let hooks = parse_entries(&mut table, "hooks", &source, HookConfig::check)?;
@@ -138,7 +143,7 @@ impl Config {
         config.replication.check().map_err(invalid)?;
         config.capacity.ceiling().map_err(invalid)?;
         config.http.check().map_err(|error| invalid(error.into()))?;
-        Ok((Settings { config, commit, restore_points, backup, schedules }, origins))
+        Ok((Settings { config, commit, restore_points, backup, access, schedules }, origins))
     }
 
     /// Returns the configured volume policy.
@@ -241,6 +246,7 @@ pub(crate) struct Settings {
     pub commit: CommitConfig,
     pub restore_points: RestorePointsConfig,
     pub backup: BackupConfig,
+    pub access: AccessConfig,
     #[serde(skip)]
     pub schedules: Vec<ScheduleSpec>,
 }

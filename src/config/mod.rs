@@ -4,6 +4,7 @@
 //! variables, `cairn.toml`, defaults. An unknown key is an error that suggests the closest match.
 //! Commands that change the file preserve the user's comments.
 
+mod access;
 mod backups;
 mod commit;
 mod edit;
@@ -27,11 +28,13 @@ mod source;
 mod template;
 mod value;
 
+pub(crate) use self::access::{AccessConfig, MOUNT_FLAGS_KEY, RESTRICTIONS};
 pub(crate) use self::backups::sections::RestorePointsConfig;
 pub(crate) use self::email::{EmailConfig, SmtpTls};
 pub use self::error::ConfigError;
 pub use self::hooks::HookConfig;
 pub use self::http::HttpConfig;
+pub(crate) use self::keys::is_owner_only;
 pub use self::load::Origin;
 pub(crate) use self::load::{MAX_SCHEDULES, Settings};
 pub use self::local_role::{LEAST_CACHE, LocalChange, LocalRole};

@@ -43,10 +43,12 @@ fn tables() -> String {
         writeln!(text, "\n## `[{}]`\n", section[0].section).unwrap();
         text.push_str("| key and variable | type | default | applies | description |\n");
         text.push_str("|---|---|---|---|---|\n");
-        for key @ Key { section, name, kind, description } in section {
+        for key @ Key { section, name, kind, description, .. } in section {
             let default = kind.notation(&defaults[*section][*name]);
-            let is_live =
-                Upkeep::has(&key.full_name()) || *kind == Kind::Policy || *section == "backup";
+            let is_live = Upkeep::has(&key.full_name())
+                || *kind == Kind::Policy
+                || *section == "backup"
+                || *section == "access" && *name != "mount_flags";
             let applies = if is_live { "now" } else { "next mount" };
             let (variable, kind) = (key.variable(), type_name(*kind));
             writeln!(

@@ -26,7 +26,9 @@ use crate::protocol::operations::status::cluster::{
     AwaitLatest, GetCluster, LeaveCluster, PromoteNode,
 };
 use crate::protocol::operations::status::history::GetStats;
-use crate::protocol::request::{Message, Request, encode};
+use crate::protocol::operations::status::report::GetStatus;
+use crate::protocol::operations::status::volume::VolumeStatus;
+use crate::protocol::request::{Message, Request, decode, encode};
 use crate::types::error::{Error, Result, failed, usage};
 
 /// The requests whose effect a recovery restores from the owner's record.
@@ -110,6 +112,11 @@ impl DaemonState {
         if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
             volume.checkpointer.publish_settings();
             self.node().inspect(|node| super::cluster::settings::announce(node));
+        }
+        if let Some(node) = self.node().filter(|_| message.name() == GetStatus::NAME) {
+            let mut status: VolumeStatus = decode(response?)?;
+            status.safety.iter_mut().for_each(|safety| safety.warnings.extend(node.warnings()));
+            return encode(&status);
         }
         if let Some(node) = self.node().filter(|_| message.name() == EditKeys::NAME) {
             response?;

@@ -12,9 +12,9 @@ use super::placement::{
     Placement, adds_contents, changes_tree, describes_file, exports_files, placement,
 };
 use super::state::DaemonState;
-use crate::admin::as_user;
 use crate::admin::files::access::may_reach;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
+use crate::admin::{as_user, remote};
 use crate::metadata::EventKind;
 use crate::protocol::auth::Access;
 use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
@@ -204,6 +204,9 @@ impl Handler for DaemonState {
     }
 
     fn call(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
+        if message.is_from_http() {
+            remote::admit_http(self.volume()?.as_ref(), message)?;
+        }
         if let Some(user) = message.user() {
             let run = || self.call(&message.clone().with_user(None), client, progress);
             return as_user::execute(self.volume()?.as_ref(), user, message, run);

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     if fs::metadata(path).is_ok_and(|meta| meta.len() > MAX_BYTES) {
         fs::rename(path, path.with_extension("log.1"))?;
     }
-    File::options().create(true).append(true).open(path)
+    File::options().create(true).append(true).custom_flags(libc::O_NOFOLLOW).open(path)
 }
 
 /// Rotates the log while the volume is open, unless standard error goes elsewhere.

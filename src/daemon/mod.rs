@@ -19,6 +19,7 @@ mod gateway;
 mod handler;
 mod http;
 pub(crate) mod log_file;
+mod mount_flags;
 mod offline;
 #[cfg(test)]
 mod operator_model;

@@ -21,6 +21,7 @@ use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Shutdown, Worker, failpoint, raise_descriptor_limit};
 use crate::types::error::{Error, Failure, Result, failed, usage};
+use crate::types::named_path;
 use crate::vfs::ActiveVfs;
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
@@ -222,7 +223,7 @@ fn mount(
     // A mount that forwards looks after the kernel's caches itself.
     let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared && !forwards);
     let mut options = request.options.clone();
-    options.source = request.volume.display().to_string();
+    options.source = named_path(&request.volume).display().to_string();
     options.read_only = mode.read_only;
     if options.threads == 0 {
         options.threads = volume.config.mount.threads as usize;
@@ -246,6 +247,11 @@ fn mount(
         }
         _ => {}
     }
+    let mut kept = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
+    if daemon.cluster.as_ref().is_some_and(ClusterService::admits_strangers) {
+        kept.extend(["nosuid", "nodev"]);
+    }
+    options.kernel_options = fuse::with_restrictions(&options.kernel_options, &kept);
     let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
     fuse::mount_active(&active, forwarding, &request.mountpoint, &options).map_err(failed)
 }
@@ -283,6 +289,9 @@ fn serve_mount(
     let started = daemon.start(sharing).and_then(|()| {
         let outcome = daemon.cluster.as_ref().map(ClusterService::start_elections).transpose()?;
         outcome.iter().for_each(|outcome| (start.notify)(outcome));
+        for warning in daemon.cluster.iter().flat_map(ClusterService::warnings) {
+            (start.notify)(&format!("warning: {warning}"));
+        }
         Ok(())
     });
     if let Err(failure) = started {

@@ -15,10 +15,12 @@ mod passthrough;
 mod readdirplus;
 mod reply;
 mod requests;
+mod restrictions;
 mod root_mount;
 mod session;
 mod thread_pool;
 
+pub(crate) use self::restrictions::{restrictions_of, with_restrictions};
 pub use self::root_mount::remount;
 pub use self::session::{MountError, MountOptions, Session, clear_dead, mount, unmount};
 pub(crate) use self::session::{check_support, mount_active};

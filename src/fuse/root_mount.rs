@@ -5,12 +5,13 @@
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
-use rustix::mount::MountFlags;
+use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::session::MountOptions;
+use crate::runtime::Directory;
 
 /// The filesystem type in /proc/mounts.
 const TYPE: &str = "fuse.cairn";
@@ -52,7 +53,8 @@ pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<Own
     }
     let data = CString::new(data)?;
     let source = if options.source.is_empty() { "cairn" } else { options.source.as_str() };
-    rustix::mount::mount(source, mountpoint, TYPE, flags(options), data.as_c_str())?;
+    let directory = Directory::open(mountpoint)?;
+    rustix::mount::mount(source, directory.itself(), TYPE, flags(options), data.as_c_str())?;
     Ok(device)
 }
 
@@ -75,6 +77,18 @@ pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
 /// remount while files are open for writing.
 pub fn remount(mountpoint: &Path, options: &MountOptions) -> io::Result<()> {
     // Without any atime flag, a remount would keep the previous ones.
-    rustix::mount::mount_remount(mountpoint, flags(options) | MountFlags::RELATIME, "")?;
-    Ok(())
+    let flags = flags(options) | MountFlags::RELATIME;
+    Ok(rustix::mount::mount_remount(Directory::open(mountpoint)?.itself(), flags, "")?)
+}
+
+/// Unmounts through the open parent directory. An open mountpoint would keep the mount busy.
+pub(super) fn unmount(mountpoint: &Path, flags: UnmountFlags) -> io::Result<()> {
+    // Without a final slash, which would follow a link.
+    let mut path: PathBuf = std::path::absolute(mountpoint)?.components().collect();
+    if path.file_name().is_none() || path.read_link().is_ok() {
+        path = Directory::open(&path)?.canonical_path()?;
+    }
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(rustix::io::Errno::INVAL)?;
+    let parent = Directory::open(parent)?;
+    Ok(rustix::mount::unmount(parent.entry(name), flags | UnmountFlags::NOFOLLOW)?)
 }

@@ -268,14 +268,15 @@ pub(crate) fn mount_active(
 pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
     if rustix::process::geteuid().is_root() {
         let flags = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
-        return rustix::mount::unmount(mountpoint, flags).map_err(|error| match error {
-            Errno::BUSY => failed(
+        let unmounted = super::root_mount::unmount(mountpoint, flags);
+        return unmounted.map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::BUSY) => failed(
                 mountpoint,
                 "busy: a process has open files or its working \
                  directory in the mount (see `fuser -vm`)",
             ),
-            Errno::INVAL => failed(mountpoint, "not mounted"),
-            other => failed(mountpoint, other.to_string()),
+            Some(Errno::INVAL) => failed(mountpoint, "not mounted"),
+            _ => failed(mountpoint, error.to_string()),
         });
     }
     let mut command = Command::new("fusermount3");

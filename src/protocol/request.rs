@@ -99,6 +99,8 @@ pub struct Message {
     /// The local user whose permissions apply, or `None` for the owner's. Never sent on the socket.
     user: Option<String>,
     open_to_user_tokens: bool,
+    /// An HTTP client has sent it. Never sent on the socket.
+    is_from_http: bool,
 }
 
 impl Message {
@@ -108,7 +110,13 @@ impl Message {
             return Err(failed(format!("the request `{}` is not a struct", R::NAME)));
         };
         let open_to_user_tokens = request.is_open_to_user_tokens();
-        Ok(Self { name: R::NAME.to_owned(), fields, user: None, open_to_user_tokens })
+        Ok(Self {
+            name: R::NAME.to_owned(),
+            fields,
+            user: None,
+            open_to_user_tokens,
+            is_from_http: false,
+        })
     }
 
     /// Parses the JSON form that [`Message::to_wire`] writes.
@@ -129,7 +137,7 @@ impl Message {
             }
             (name, fields) = (format!("{name}.{verb}"), inner);
         }
-        Ok(Self { name, fields, user: None, open_to_user_tokens: false })
+        Ok(Self { name, fields, user: None, open_to_user_tokens: false, is_from_http: false })
     }
 
     /// Returns the JSON form used on the control socket.
@@ -155,6 +163,15 @@ impl Message {
     /// Restricts the request to the permissions of a local user.
     pub(crate) fn with_user(self, user: Option<String>) -> Self {
         Self { user, ..self }
+    }
+
+    /// Limits the request to what `cairn.toml` lets HTTP clients name.
+    pub(crate) fn sent_over_http(self) -> Self {
+        Self { is_from_http: true, ..self }
+    }
+
+    pub(crate) fn is_from_http(&self) -> bool {
+        self.is_from_http
     }
 
     pub(crate) fn user(&self) -> Option<&str> {

@@ -7,6 +7,10 @@
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
 /// Name of the attribute that holds a directory's default ACL, which new entries inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
+/// Name of the attribute that holds the capabilities of a program.
+pub(crate) const CAPABILITIES: &str = "security.capability";
+/// The bits of a mode with which a program runs as its owner or group.
+pub(crate) const SETUID_AND_SETGID: u32 = 0o6000;
 
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
@@ -166,6 +170,23 @@ impl Acl {
         entries.all(|entry| u32::from(entry.perm) & wanted == wanted)
     }
 
+    /// Returns the text form of acl(5), with numeric ids.
+    pub(crate) fn to_text(&self) -> String {
+        let line = |entry: &Entry| {
+            let subject = match entry.tag {
+                USER_OWNER => "user:".to_owned(),
+                USER => format!("user:{}", entry.id),
+                GROUP_OWNER => "group:".to_owned(),
+                GROUP => format!("group:{}", entry.id),
+                MASK => "mask:".to_owned(),
+                _ => "other:".to_owned(),
+            };
+            let letter = |bit: u16, letter| if entry.perm & bit == 0 { '-' } else { letter };
+            format!("{subject}:{}{}{}\n", letter(4, 'r'), letter(2, 'w'), letter(1, 'x'))
+        };
+        self.0.iter().map(line).collect()
+    }
+
     /// Builds an ACL from `mode`, named users as (uid, permissions) pairs, and their `mask`.
     #[must_use]
     pub fn of_users(mode: u32, users: &[(u32, u16)], mask: u16) -> Self {
@@ -179,6 +200,15 @@ impl Acl {
         entries.push(Entry { tag: OTHER, perm: (mode & 7) as u16, id: UNDEFINED_ID });
         Self(entries)
     }
+}
+
+/// Returns `mode` with only those permissions for the group and for others that every user has. It
+/// is safe for a copy that lacks the group or the encoded `access` ACL of its original.
+pub(crate) fn common_mode(mode: u32, access: Option<&[u8]>) -> u32 {
+    let list = access.map_or_else(|| Some(Acl::of_mode(mode)), Acl::parse);
+    let is_common = |bit: &u32| list.as_ref().is_some_and(|list| list.allows_anyone(*bit));
+    let common: u32 = [4, 2, 1].into_iter().filter(is_common).sum();
+    mode & (!0o077 | common << 3 | common)
 }
 
 #[cfg(test)]

@@ -8,11 +8,21 @@ use std::fmt::{self, Display};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use super::pinned::named_path;
 use super::text::printable;
 
 /// Commands that use no volume, or for which `--volume` names one to create.
-const WITHOUT_VOLUME: [&str; 8] =
-    ["adopt", "backend login", "backup", "car", "help", "init", "leave", "recover"];
+const WITHOUT_VOLUME: [&str; 9] = [
+    "adopt",
+    "backend login",
+    "backup",
+    "car",
+    "cluster certs",
+    "help",
+    "init",
+    "leave",
+    "recover",
+];
 
 /// A suggested command. Only static text is taken as it is; every value is quoted.
 ///
@@ -44,7 +54,8 @@ impl Suggestion {
 
     /// Appends a path as one word, which cannot be taken for an option.
     pub fn path(self, path: impl AsRef<Path>) -> Self {
-        let bytes = path.as_ref().as_os_str().as_bytes();
+        let path = named_path(path.as_ref());
+        let bytes = path.as_os_str().as_bytes();
         let prefix: &[u8] = if bytes.starts_with(b"-") { b"./" } else { b"" };
         self.push(&quote(&[prefix, bytes].concat()))
     }

@@ -104,7 +104,6 @@ impl Volume {
             events,
             log,
             follower,
-            folder_owner,
             ..
         } = self;
         replicator.stop();
@@ -119,6 +118,5 @@ impl Volume {
             }
         }
         drop(namespace);
-        drop(folder_owner);
     }
 }

@@ -11,6 +11,7 @@ use super::folder_check::{SCRATCH_PREFIX, check_folder, unsupported};
 use super::handle::Volume;
 use super::identity::Identity;
 use super::options::{CreateOptions, check_local};
+use super::owner::own_new_volume;
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalRole, TEMPLATE};
 use crate::replication::Policy;
@@ -36,6 +37,7 @@ impl Volume {
     /// # Errors
     /// `Usage` for a non-empty folder, an invalid URL, or a backend that overlaps the folder.
     pub fn create(dir: &Path, options: &CreateOptions) -> Result<Identity, Failure> {
+        let dir = &own_new_volume(dir)?;
         prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
         check_local(&options.local, LocalRole::Replica, specs.len())?;

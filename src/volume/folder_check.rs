@@ -3,13 +3,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
+use crate::runtime::Directory;
 use crate::types::error::{Error, Result, failed};
 
 /// Starts the name of the temporary directory, which a power cut can leave behind.
@@ -31,26 +31,30 @@ pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Di
 /// it more precisely.
 pub(crate) fn check_folder(volume: &Path) -> Result<()> {
     let existing = volume.ancestors().find(|path| path.is_dir()).unwrap_or(volume);
-    let Ok(scratch) = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(existing) else {
+    // Another user may own `existing`, and must not be able to redirect the calls.
+    let Ok(parent) = Directory::open(existing) else { return Ok(()) };
+    let mut builder = tempfile::Builder::new();
+    builder.prefix(SCRATCH_PREFIX).permissions(fs::Permissions::from_mode(0o700));
+    let Ok(temporary) = builder.tempdir_in(parent.itself()) else { return Ok(()) };
+    let Ok(scratch) = parent.private(temporary.path().file_name().unwrap_or_default()) else {
         return Ok(());
     };
     let is_full = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
     };
-    match try_calls(scratch.path()) {
+    match try_calls(&scratch.itself()) {
         Err((feature, error)) if !is_full(&error) => Err(unsupported(volume, feature, error)),
         _ => Ok(()),
     }
 }
 
-/// Exercises each required feature in `scratch`. The error names the first one that failed.
+/// Exercises each required feature in `scratch`, whose path must fit a socket address. The error
+/// names the first one that failed.
 fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
     let of = |feature| move |error| (feature, error);
     let (first, second) = (scratch.join("first"), scratch.join("second"));
     let dir = File::open(scratch).map_err(of("opening directories"))?;
-    // Bind through `/proc`, as the control socket does: many paths exceed the socket address limit.
-    let socket = format!("/proc/self/fd/{}/socket", dir.as_raw_fd());
-    UnixListener::bind(socket).map_err(of("Unix sockets"))?;
+    UnixListener::bind(scratch.join("socket")).map_err(of("Unix sockets"))?;
     let file = File::create_new(&first).map_err(of("creating files"))?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
         .map_err(|errno| ("file locks", errno.into()))?;

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::RwLock;
 
-use super::folder_owner::FolderOwner;
 use super::identity::{Identity, Lock};
 use super::schedule_log::ScheduleLog;
 use super::settings::active_hooks::ActiveHooks;
@@ -71,8 +70,6 @@ pub struct Volume {
     pub(super) reads_shutdown: Shutdown,
     /// The sessions of a cluster's node alternate between two folders of pack indexes.
     pub(super) uses_spare_indexes: bool,
-    /// Dropped after the components, and before the lock.
-    pub(super) folder_owner: Option<FolderOwner>,
     /// Shared with the next session of a cluster's node.
     pub(super) lock: Arc<Lock>,
 }

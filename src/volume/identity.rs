@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Seek};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,15 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder_check::unsupported;
-use crate::runtime::Shutdown;
+use crate::runtime::{Shutdown, base_directory, is_replaceable};
 use crate::types::error::{Error, ErrorCode, Failure, busy, not_found};
 use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 
 /// Marks the folder of a recovery that has not finished.
 pub(super) const RECOVERY_MARKER: &str = "recovering";
+
+/// The path of the default volume in the data directory.
+const DEFAULT_VOLUME: &str = "cairn/default";
 
 /// Number of retries when the lock is held, `LOCK_PAUSE` apart.
 const LOCK_TRIES: u32 = 10;
@@ -75,12 +78,7 @@ impl Identity {
         let path = Self::path(volume);
         let bytes = fs::read(&path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => {
-                let next = if volume.join(RECOVERY_MARKER).exists() {
-                    "its recovery has not finished, so run the same `cairn recover` again"
-                } else {
-                    "`cairn init --volume DIR` creates one"
-                };
-                not_found(format!("{} is not a cairn volume; {next}", volume.display()))
+                not_a_volume(volume)
             }
             _ => Error::new(ErrorCode::Failed, format!("{}: {error}", path.display())),
         })?;
@@ -130,8 +128,18 @@ impl Identity {
     }
 }
 
+pub(crate) fn not_a_volume(dir: &Path) -> Error {
+    let next = if dir.join(RECOVERY_MARKER).exists() {
+        "its recovery has not finished, so run the same `cairn recover` again"
+    } else {
+        "`cairn init --volume DIR` creates one"
+    };
+    not_found(format!("{} is not a cairn volume; {next}", dir.display()))
+}
+
 /// Returns the volume for commands that specify none: `$CAIRN_VOLUME` if set, otherwise
-/// `$XDG_DATA_HOME/cairn/default`.
+/// `$XDG_DATA_HOME/cairn/default`. Root gets a new one in its own home, even if it has kept another
+/// user's environment.
 #[must_use]
 pub fn default_volume() -> PathBuf {
     if let Some(dir) = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty()) {
@@ -141,7 +149,16 @@ pub fn default_volume() -> PathBuf {
     let home = || {
         PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into())).join(".local/share")
     };
-    data.unwrap_or_else(home).join("cairn/default")
+    let usual = data.unwrap_or_else(home).join(DEFAULT_VOLUME);
+
+    if rustix::process::geteuid().is_root()
+        && !Identity::exists(&usual)
+        && let Ok(own) = base_directory("XDG_DATA_HOME", ".local/share")
+        && is_replaceable(&usual)
+    {
+        return own.join(DEFAULT_VOLUME);
+    }
+    usual
 }
 
 /// An exclusive lock on a volume folder, released on drop or process exit. The lock file holds the
@@ -165,6 +182,7 @@ impl Lock {
             .write(true)
             .create(true)
             .truncate(false)
+            .custom_flags(libc::O_NOFOLLOW)
             .open(&path)
             .map_err(failed)?;
         // Retry, because `is_held` in another process takes the lock briefly.

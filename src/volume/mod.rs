@@ -28,7 +28,7 @@
 //! | `rebuild/` | replacement metadata, while it is being staged |
 //! | `recovering` | marker of a recovery that has not written the identity yet |
 //! | `follow/` | a follower's journal records |
-//! | `cluster/` | a cluster node's certificate and key |
+//! | `cluster/` | a cluster node's certificate and key, and the settings that it has received |
 //! | `schedules.json` | history of the scheduled runs |
 //! | `tokens.json` | digests of the API tokens |
 //! | `disabled.json` | schedules, hooks and tokens that a recovery has not enabled |
@@ -45,7 +45,6 @@ pub(crate) mod create;
 pub(crate) mod file_names;
 mod files;
 pub(crate) mod folder_check;
-mod folder_owner;
 pub(crate) mod follow;
 mod handle;
 pub(crate) mod identity;
@@ -53,6 +52,7 @@ pub(crate) mod lookup;
 pub(crate) mod mountpoint;
 pub(crate) mod open;
 mod options;
+pub(crate) mod owner;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub(crate) mod safety;

@@ -13,11 +13,11 @@ use parking_lot::RwLock;
 
 use self::role::Role;
 use self::stages::Stages;
-use super::folder_owner::FolderOwner;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::mountpoint::transition::Transition;
 use super::options::VolumeMode;
+use super::owner::own_volume;
 use super::schedule_log::ScheduleLog;
 use super::settings::active_hooks::ActiveHooks;
 use super::startup::{StartOptions, Started, Startup, metadata_failure};
@@ -43,13 +43,15 @@ impl Volume {
     ///
     /// # Errors
     /// `NotFound`; `Busy` while the folder is in use or another owner of the volume is running;
-    /// `Damaged` for damage that needs `fsck` or `recover`.
+    /// `Damaged` for damage that needs `fsck` or `recover`; `Usage` or `Failed` for a folder that
+    /// another user controls.
     pub fn open(dir: &Path, mode: &VolumeMode) -> Result<Self, Failure> {
         Ok(Self::start(dir, mode, &StartOptions::of(mode))?)
     }
 
     /// Like [`Volume::open`], with a choice of how to treat other owners.
     pub(crate) fn start(dir: &Path, mode: &VolumeMode, start: &StartOptions) -> Result<Self> {
+        let dir = &own_volume(dir)?;
         let shutdown = Shutdown::default();
         Self::build(dir, mode, start, shutdown.clone()).map_err(|mut failure| {
             shutdown.trigger();
@@ -71,7 +73,7 @@ impl Volume {
         shutdown: Shutdown,
     ) -> Result<Self> {
         let identity = Identity::load(dir)?;
-        let LockedDirectory { folder_owner, lock, bridge } = LockedDirectory::take(dir, start)?;
+        let LockedDirectory { lock, bridge } = LockedDirectory::take(dir, start)?;
         let config = Settings::load(dir).map_err(usage)?;
         let memory = MemoryPlan::of(&config).map_err(usage)?;
         // Checked before the volume is taken from another owner.
@@ -165,7 +167,6 @@ impl Volume {
             newest_backend_list: 0.into(),
             reads_shutdown,
             uses_spare_indexes: start.uses_spare_indexes(),
-            folder_owner,
             lock,
         };
         volume.assume(role, start, if slow { Duration::ZERO } else { RECONCILE_DEADLINE })
@@ -206,7 +207,6 @@ impl Volume {
 
 /// The first stage: exclusive use of the volume's directory.
 struct LockedDirectory {
-    folder_owner: Option<FolderOwner>,
     lock: Arc<Lock>,
     bridge: Bridge,
 }
@@ -219,16 +219,15 @@ impl LockedDirectory {
         if let Some(open) = start.handover() {
             open.namespace.db.forget_strictest();
             let lock = Arc::clone(&open.lock);
-            return Ok(Self { folder_owner: None, lock, bridge: open.bridge.clone() });
+            return Ok(Self { lock, bridge: open.bridge.clone() });
         }
-        let folder_owner = FolderOwner::of(dir, start.intent.writes())?;
         space_reserve(&dir.join("store")).release_if_full();
         let lock = Arc::new(Lock::take(dir)?);
         rebuild::finish(dir)?;
         if start.intent.writes() && start.node.is_none() {
             super::follow::leftovers::remove_marker(dir)?;
         }
-        Ok(Self { folder_owner, lock, bridge: Bridge::start(2).map_err(failed)? })
+        Ok(Self { lock, bridge: Bridge::start(2).map_err(failed)? })
     }
 }
 

@@ -143,6 +143,7 @@ pub(crate) fn recover(
     ask: Ask<'_>,
 ) -> Result<Recovery> {
     check_local(&options.local, LocalRole::Replica, 1)?;
+    let dir = &super::owner::own_new_volume(dir)?;
     let lock = unfinished::begin(dir)?;
     // Anyone who knows a public key can make a keyring that its private key opens.
     let used_private_key = Cell::new(false);

@@ -324,7 +324,7 @@ impl Startup<'_> {
     fn session(&self, config: &Config, namespace: &Namespace) -> Result<Session> {
         let description = Description {
             host: Host::current(),
-            folder: self.dir.display().to_string(),
+            folder: crate::types::named_path(self.dir).display().to_string(),
             settings: SavedSettings::reader(self.dir.to_owned(), Arc::downgrade(self.registry)),
         };
         let recheck = Duration::from_secs(config.replication.probe_interval_s.max(1));

@@ -1,19 +1,20 @@
 //! Everything about an inode but its bytes and names, read from and applied to either side.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, CWD, FileType, IFlags, StatxFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, CWD, FileType, IFlags, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder::open_for_reading;
 use crate::metadata::InodeFlags;
+use crate::runtime::SavedAttributes;
 use crate::types::{FileKind, Ino, Name, Timestamp, acl};
 use crate::vfs::{SetAttr, Vfs, VfsError};
 
@@ -21,7 +22,6 @@ use crate::vfs::{SetAttr, Vfs, VfsError};
 const FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 /// The longest value of an extended attribute, and the longest list of names.
 const MAX_XATTR_BYTES: usize = 64 << 10;
-const SETUID_AND_SETGID: u32 = 0o6000;
 const KINDS: [(FileType, FileKind); 7] = [
     (FileType::RegularFile, FileKind::File),
     (FileType::Directory, FileKind::Directory),
@@ -75,9 +75,12 @@ pub(super) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
     if flags_of(path)? == flags {
         return Ok(());
     }
-    let file = open_for_reading(path)?;
-    let others = rustix::fs::ioctl_getflags(&file)?.difference(FLAGS);
-    Ok(rustix::fs::ioctl_setflags(&file, others | IFlags::from_bits_retain(flags))?)
+    set_flags_of_file(&open_for_reading(path)?, flags)
+}
+
+pub(super) fn set_flags_of_file(file: &File, flags: u32) -> io::Result<()> {
+    let others = rustix::fs::ioctl_getflags(file)?.difference(FLAGS);
+    Ok(rustix::fs::ioctl_setflags(file, others | IFlags::from_bits_retain(flags))?)
 }
 
 pub(super) fn inode_flags(vfs: &Vfs, ino: Ino) -> Result<u32, VfsError> {
@@ -192,36 +195,16 @@ impl Attributes {
         set_inode_flags(vfs, ino, self.flags)
     }
 
-    /// Sets everything but the flags, which would prevent a rename. Returns what was refused.
-    pub fn apply_to_plain(&self, path: &Path) -> Vec<String> {
-        let mut refused = Vec::new();
-        let mut check = |what: &str, result: io::Result<()>| {
-            refused.extend(result.err().map(|error| format!("cannot set {what}: {error}")));
-        };
-        // Changing the owner clears the setuid bit and capabilities, so it comes first.
-        let owned = lchown(path, Some(self.uid), Some(self.gid));
-        let keeps_bits = owned.is_ok() || self.kind == FileKind::Directory;
-        let mode = if keeps_bits { self.mode } else { self.mode & !SETUID_AND_SETGID };
-        check("the owner", owned);
-        for inherited in [acl::ACCESS, acl::DEFAULT] {
-            match rustix::fs::lremovexattr(path, inherited) {
-                Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
-                result => check("the ACL", result.map_err(Into::into)),
-            }
+    /// Returns everything but the flags, which would prevent a rename.
+    pub fn saved(&self) -> SavedAttributes {
+        let Self { uid, gid, mode, atime, mtime, .. } = *self;
+        SavedAttributes {
+            uid,
+            gid,
+            mode,
+            atime,
+            mtime,
+            xattrs: self.xattrs.clone().into_iter().collect(),
         }
-        // In reverse order `user.*` precedes the ACL, which may take the right to set it.
-        for (name, value) in self.xattrs.iter().rev() {
-            let set = rustix::fs::lsetxattr(path, name.as_slice(), value, XattrFlags::empty());
-            check(&String::from_utf8_lossy(name), set.map_err(Into::into));
-        }
-        if self.kind != FileKind::Symlink {
-            check("the mode", fs::set_permissions(path, Permissions::from_mode(mode)));
-        }
-        let time = |at: Timestamp| Timespec { tv_sec: at.seconds, tv_nsec: at.nanoseconds.into() };
-        let times =
-            Timestamps { last_access: time(self.atime), last_modification: time(self.mtime) };
-        let set = rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW);
-        check("the times", set.map_err(Into::into));
-        refused
     }
 }

@@ -2,17 +2,15 @@
 //! followed below its top.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::io::Errno;
 
-use crate::runtime::{Room, rename_new};
+use crate::runtime::{Directory, Room, rename_new};
 use crate::types::{Name, Suggestion};
 
 /// The free space that a move needs beside its largest file, for metadata and the store's reserves.
@@ -20,30 +18,11 @@ pub(crate) const RESERVE_BYTES: u64 = 96 << 20;
 /// Holds files while they are checked. It is not hidden, because it explains an incomplete folder.
 pub(crate) const WORK_DIRECTORY: &str = "CAIRN-MOVE-IN-PROGRESS";
 const NOTICE: &str = "README.txt";
-const DIRECTORY: OFlags =
-    OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Returns how many bytes may exist twice on the filesystem of `path`. Other programs keep the
 /// other half of its free space.
 pub(crate) fn spare_bytes(path: &Path) -> io::Result<u64> {
     Ok(Room::at(path)?.available.saturating_sub(RESERVE_BYTES) / 2)
-}
-
-/// Replaces the emptied folder with a new directory. A process that is still inside the old one then
-/// gets an error, instead of writing files that the mount hides.
-pub(crate) fn renew(folder: &Path) -> io::Result<()> {
-    let old = fs::metadata(folder)?;
-    let parent = folder.parent().unwrap_or(folder);
-    if fs::metadata(parent)?.dev() != old.dev() {
-        return Err(io::Error::other("it is the top of a filesystem"));
-    }
-    let mut new = tempfile::Builder::new().prefix(".cairn-").tempdir_in(parent)?;
-    let opened = open_for_reading(new.path())?;
-    std::os::unix::fs::fchown(&opened, Some(old.uid()), Some(old.gid()))?;
-    opened.set_permissions(old.permissions())?;
-    fs::rename(new.path(), folder)?;
-    new.disable_cleanup(true);
-    Ok(())
 }
 
 /// Turns the errors of a path that was removed or replaced into `None`.
@@ -72,65 +51,61 @@ pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
     }
 }
 
-/// An open directory. Its paths lead through `/proc`, and are valid while it exists.
-pub(super) struct Directory(OwnedFd);
-
-impl Directory {
-    pub fn entry(&self, name: impl AsRef<Path>) -> PathBuf {
-        Path::new(&format!("/proc/self/fd/{}", self.0.as_raw_fd())).join(name)
-    }
-
-    pub fn itself(&self) -> PathBuf {
-        self.entry("")
-    }
-
-    /// Moves `from` here, to the first free conflict name of `name` that has at least this number.
-    pub fn receive(&self, from: &Path, name: &OsStr, mut number: u32) -> io::Result<OsString> {
-        loop {
-            let free = conflict_name(name, number);
-            match rename_new(from, &self.entry(&free)) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-                result => return result.map(|()| free),
-            }
+/// Moves `from` into `directory`, to the first free conflict name of `name` that has at least this
+/// number.
+pub(super) fn receive(
+    directory: &Directory,
+    from: &Path,
+    name: &OsStr,
+    mut number: u32,
+) -> io::Result<OsString> {
+    loop {
+        let free = conflict_name(name, number);
+        match rename_new(from, &directory.entry(&free)) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            result => return result.map(|()| free),
         }
     }
 }
 
 pub(super) struct Folder {
     pub path: PathBuf,
-    top: File,
+    top: Directory,
+    /// The top again, opened for reading.
+    file: File,
 }
 
 impl Folder {
     pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { path: path.to_owned(), top: File::open(path)? })
+        let top = Directory::open(path)?;
+        Ok(Self { path: path.to_owned(), file: File::open(top.itself())?, top })
     }
 
     pub fn directory(&self, relative: &Path) -> io::Result<Directory> {
-        let mut directory = OwnedFd::from(self.top.try_clone()?);
-        for name in relative {
-            directory = openat(&directory, name, DIRECTORY, Mode::empty())?;
-        }
-        Ok(Directory(directory))
+        self.top.below(relative)
+    }
+
+    /// Opens the work directory, if there is one. It must be this user's own.
+    pub fn existing_work_directory(&self) -> io::Result<Option<Directory>> {
+        let found = if_present(self.directory(Path::new(WORK_DIRECTORY)))?;
+        found.map(|_| self.top.private(WORK_DIRECTORY.as_ref())).transpose()
     }
 
     pub fn is_fuse(&self) -> io::Result<bool> {
-        Ok(rustix::fs::fstatfs(&self.top)?.f_type == libc::FUSE_SUPER_MAGIC)
+        Ok(rustix::fs::fstatfs(&self.file)?.f_type == libc::FUSE_SUPER_MAGIC)
     }
 
     /// Makes every change of the folder durable.
     pub fn sync(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.top)?)
+        Ok(rustix::fs::syncfs(&self.file)?)
     }
 
     /// Opens the work directory. A new one gets a notice that names the command to `resume` with.
     pub fn work_directory(&self, resume: &Suggestion) -> io::Result<Directory> {
-        if let Some(work) = if_present(self.directory(Path::new(WORK_DIRECTORY)))? {
+        if let Some(work) = self.existing_work_directory()? {
             return Ok(work);
         }
-        let top = self.directory(Path::new(""))?;
-        DirBuilder::new().mode(0o700).create(top.entry(WORK_DIRECTORY))?;
-        let work = self.directory(Path::new(WORK_DIRECTORY))?;
+        let work = self.top.private(WORK_DIRECTORY.as_ref())?;
         writeln!(
             File::create_new(work.entry(NOTICE))?,
             "Cairn is moving the files of this folder. Those that are missing here are in the \
@@ -142,11 +117,8 @@ impl Folder {
 
     /// Fails if the work directory still holds a file.
     pub fn remove_work_directory(&self) -> io::Result<()> {
-        let Some(work) = if_present(self.directory(Path::new(WORK_DIRECTORY)))? else {
-            return Ok(());
-        };
+        let Some(work) = self.existing_work_directory()? else { return Ok(()) };
         if_present(fs::remove_file(work.entry(NOTICE)))?;
-        let top = self.directory(Path::new(""))?;
-        fs::remove_dir(top.entry(WORK_DIRECTORY))
+        fs::remove_dir(self.top.entry(WORK_DIRECTORY))
     }
 }

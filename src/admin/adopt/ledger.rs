@@ -126,6 +126,16 @@ fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
     Ok(OsString::from_vec(row.get::<_, Option<Vec<u8>>>(column)?.unwrap_or_default()))
 }
 
+/// `SQLite` opens its file by path, which another user may be able to redirect. So a name is not
+/// trusted to stay in its directory.
+fn entry_name(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
+    let name = text(row, column)?;
+    if Path::new(&name).file_name() == Some(&name) {
+        return Ok(name);
+    }
+    Err(rusqlite::Error::InvalidPath(name.into()))
+}
+
 fn unusable(error: rusqlite::Error) -> Error {
     failed(format!("cannot use the list of the files to move: {error}"))
 }
@@ -278,7 +288,7 @@ impl Ledger {
                 directory_id: row.get(1)?,
                 directory: text(row, 2)?.into(),
                 parent: Ino(row.get::<_, i64>(3)?.cast_unsigned()),
-                name: text(row, 4)?,
+                name: entry_name(row, 4)?,
                 copy_name: text(row, 5)?,
                 inode: number(row, 6)?,
                 bytes: row.get::<_, i64>(7)?.cast_unsigned(),

@@ -14,5 +14,6 @@ pub(crate) mod move_out;
 mod originals;
 mod plain_files;
 mod protection;
+pub(crate) mod renew;
 pub(crate) mod report;
 pub(crate) mod survey;

@@ -12,10 +12,10 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::attributes::{Attributes, make_writable, set_flags};
+use super::attributes::{Attributes, make_writable, set_flags, set_flags_of_file};
 use super::contents::map_files;
 use super::folder::{
-    Directory, Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, open_for_reading, spare_bytes,
+    Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, open_for_reading, receive, spare_bytes,
 };
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::plain_files::PlainFiles;
@@ -24,7 +24,7 @@ use super::report::{Findings, Meter, Moved, cannot};
 use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::runtime::{Room, failpoint, has_writer, rename_new};
+use crate::runtime::{Directory, Refusal, Room, failpoint, has_writer, open_entry, rename_new};
 use crate::types::error::{Result, damaged, failed};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
 use crate::volume::Volume;
@@ -47,8 +47,10 @@ pub(crate) fn prepare(
     force: bool,
     progress: Progress<'_>,
 ) -> Result<()> {
+    let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    opened.existing_work_directory().map_err(cannot("write to", folder))?;
     if Transition::Adopting.folder(&volume.dir)?.is_some() {
-        super::move_in::abandon(volume, &Folder::open(folder).map_err(cannot("open", folder))?)?;
+        super::move_in::abandon(volume, &opened)?;
     }
     volume.vfs.commit_all().map_err(failed)?;
     Ledger::delete(&volume.dir)?;
@@ -144,8 +146,9 @@ fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
 /// Writes the files that [`prepare`] has listed, or continues to.
 pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let ledger = Ledger::open(&volume.dir)?;
-    make_writable(folder).map_err(cannot("change", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    let top = opened.directory(Path::new("")).map_err(cannot("open", folder))?;
+    make_writable(&top.itself()).map_err(cannot("change", folder))?;
     let resume = Suggestion::cairn("leave").path(folder).on(&volume.dir);
     let mut departure = Departure {
         volume,
@@ -181,7 +184,7 @@ impl<'d> Departure<'d> {
         let top = self.folder.path.clone();
         self.clear_work_directory().map_err(cannot("clean up", &top))?;
         ledger.top_down(|row| {
-            self.make_directory(&row.path).map_err(cannot("create", &top.join(&row.path)))
+            self.make_directory(&row).map_err(cannot("create", &top.join(&row.path)))
         })?;
         let mut space = 0;
         let mut cursor = 0;
@@ -230,17 +233,25 @@ impl<'d> Departure<'d> {
     /// Renames the entry that has the name `path`, which the volume needs.
     fn displace(&mut self, directory: &Directory, path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or_default();
-        let renamed = directory.receive(&directory.entry(name), name, 1)?;
+        let renamed = receive(directory, &directory.entry(name), name, 1)?;
         let shown = self.folder.path.join(path);
         self.moved.renamed.add_at(&shown, format_args!("now {}", renamed.display()));
         Ok(())
     }
 
-    fn make_directory(&mut self, path: &Path) -> io::Result<()> {
-        let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+    fn make_directory(&mut self, row: &DirectoryRow) -> io::Result<()> {
+        let path = &row.path;
         if let Some(existing) = if_present(self.folder.directory(path))? {
-            return make_writable(&existing.itself());
+            make_writable(&existing.itself())?;
+            // Its files must not be more open than they will be. Finishing it reports a refusal.
+            if let Some(ino) = row.ino {
+                let attributes =
+                    Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
+                attributes.saved().restrict(&existing).unwrap_or_default();
+            }
+            return Ok(());
         }
+        let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
         let parent = self.folder.directory(parent)?;
         if if_present(parent.entry(name).symlink_metadata())?.is_some() {
             self.displace(&parent, path)?;
@@ -252,21 +263,23 @@ impl<'d> Departure<'d> {
         let Some(ino) = row.ino else { return Ok(()) };
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let directory = self.folder.directory(&row.path)?;
-        self.warn(&row.path, attributes.apply_to_plain(&directory.itself()));
-        self.apply_flags(&row.path, &directory.itself(), &attributes);
+        self.warn(&row.path, attributes.saved().apply(&directory));
+        self.warn_of_flags(&row.path, set_flags(&directory.itself(), attributes.flags));
         failpoint::reach("leave.directory_finished");
         Ok(())
     }
 
-    fn warn(&mut self, path: &Path, warnings: impl IntoIterator<Item = String>) {
+    fn warn(&mut self, path: &Path, warnings: impl IntoIterator<Item = Refusal>) {
         for warning in warnings {
             self.moved.warnings.add_at(&self.folder.path.join(path), warning);
         }
     }
 
-    fn apply_flags(&mut self, shown: &Path, path: &Path, attributes: &Attributes) {
-        let refused = set_flags(path, attributes.flags).err();
-        self.warn(shown, refused.map(|error| format!("cannot set the chattr flags: {error}")));
+    fn warn_of_flags(&mut self, path: &Path, result: io::Result<()>) {
+        self.warn(
+            path,
+            result.err().map(|error| Refusal { attribute: "the chattr flags".into(), error }),
+        );
     }
 
     /// Records the failure of one file, so that it does not keep the others in the volume. Returns
@@ -338,7 +351,9 @@ impl<'d> Departure<'d> {
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let first = item.first();
         let temporary = self.work.entry(first.work_name());
-        self.warn(&first.path(), attributes.apply_to_plain(&temporary));
+        // Once it has its name, another program can put another file there.
+        let flagged = (attributes.flags != 0).then(|| open_for_reading(&temporary));
+        self.warn(&first.path(), attributes.saved().apply(open_entry(&temporary)?));
         for link in &item.links[1..] {
             let directory = self.vacate(link, ino, &attributes)?;
             fs::hard_link(&temporary, directory.entry(&link.name))?;
@@ -347,7 +362,10 @@ impl<'d> Departure<'d> {
         let directory = self.vacate(first, ino, &attributes)?;
         rename_new(&temporary, &directory.entry(&first.name))?;
         failpoint::reach("leave.named");
-        self.apply_flags(&first.path(), &directory.entry(&first.name), &attributes);
+        if let Some(file) = flagged {
+            let set = file.and_then(|file| set_flags_of_file(&file, attributes.flags));
+            self.warn_of_flags(&first.path(), set);
+        }
         Ok(())
     }
 

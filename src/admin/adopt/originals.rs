@@ -15,12 +15,12 @@ use std::sync::{Arc, OnceLock};
 
 use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
 use super::contents::{VolumeFile, map_files};
-use super::folder::{Directory, Folder, WORK_DIRECTORY, if_present, open_for_reading};
+use super::folder::{Folder, WORK_DIRECTORY, if_present, open_for_reading, receive};
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::report::cannot;
 use super::survey::stays;
 use crate::metadata::{DentryRecord, MetadataError};
-use crate::runtime::{UseKind, failpoint, has_writer, rename_new, uses_below};
+use crate::runtime::{Directory, UseKind, failpoint, has_writer, rename_new, uses_below};
 use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name, Suggestion};
 use crate::vfs::Vfs;
@@ -240,7 +240,7 @@ impl Originals<'_> {
             let mut ancestors = link.directory.ancestors().map(|path| self.folder.directory(path));
             let nearest = ancestors.find_map(|directory| if_present(directory).transpose());
             let moved = nearest.unwrap_or(Err(ErrorKind::NotFound.into())).and_then(|directory| {
-                directory.receive(&from, &link.name, 0).map(|name| (directory, name))
+                receive(&directory, &from, &link.name, 0).map(|name| (directory, name))
             });
             returned = Some(self.at("put back", link, moved)?);
         }
@@ -254,7 +254,7 @@ impl Originals<'_> {
 
     /// Empties the work directory after an interruption or an error.
     pub fn put_all_back(&self) -> Result<()> {
-        let work = if_present(self.folder.directory(Path::new(WORK_DIRECTORY)));
+        let work = self.folder.existing_work_directory();
         let Some(work) = work.map_err(cannot("read", &self.folder.path))? else { return Ok(()) };
         self.ledger.each_batch(State::Removing, |items| {
             items.iter().try_for_each(|item| self.put_back(item, &work))
@@ -314,7 +314,8 @@ impl Originals<'_> {
             Ok(())
         })?;
         let top = &self.folder.path;
-        for entry in fs::read_dir(top).map_err(cannot("list", top))? {
+        let opened = self.folder.directory(Path::new("")).map_err(cannot("list", top))?;
+        for entry in fs::read_dir(opened.itself()).map_err(cannot("list", top))? {
             if !stays(top, &entry.map_err(cannot("list", top))?.file_name()) {
                 return Ok(false);
             }

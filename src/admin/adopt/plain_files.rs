@@ -12,8 +12,9 @@ use rustix::fs::{Advice, CWD, Mode};
 
 use super::attributes::Attributes;
 use super::contents::VolumeFile;
-use super::folder::{Directory, Folder, open_for_reading};
+use super::folder::{Folder, open_for_reading};
 use super::ledger::Item;
+use crate::runtime::Directory;
 use crate::types::{FileKind, Ino};
 use crate::vfs::Vfs;
 

@@ -10,11 +10,11 @@ use rustix::fs::Access;
 
 use super::attributes::{flags_of, is_storable, xattr_names};
 use super::contents::stored_bytes;
-use super::folder::{Directory, Folder, WORK_DIRECTORY, if_present, open_for_reading};
+use super::folder::{Folder, WORK_DIRECTORY, if_present, open_for_reading};
 use super::ledger::{DirectoryRow, Ledger};
 use super::report::{Findings, cannot};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::runtime::{FileUse, Mount, UseKind, has_writer, uses_below};
+use crate::runtime::{Directory, FileUse, Mount, UseKind, has_fscrypt, has_writer, uses_below};
 use crate::types::Name;
 use crate::types::error::{Result, busy, failed};
 
@@ -34,6 +34,8 @@ pub(crate) struct Survey {
     pub linked_outside: u64,
     /// Extended attributes that a volume cannot store.
     pub dropped: Findings,
+    /// The first directory below the top that fscrypt encrypts.
+    pub encrypted: Option<PathBuf>,
     obstacles: Findings,
     writers: Findings,
 }
@@ -175,6 +177,9 @@ impl Walk<'_> {
         }
         for name in xattr_names(&path)?.iter().filter(|name| !is_storable(name)) {
             self.survey.dropped.add_at(shown, String::from_utf8_lossy(name));
+        }
+        if metadata.is_dir() && self.survey.encrypted.is_none() && has_fscrypt(&path)? {
+            self.survey.encrypted = Some(shown.to_owned());
         }
         if !metadata.is_file() {
             return Ok(Entry { metadata, bytes: 0 });

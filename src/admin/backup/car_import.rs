@@ -19,7 +19,7 @@ use crate::runtime::pipeline;
 use crate::store::PackTicket;
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::input::cid::parse_cid;
-use crate::types::{Block, FileKind, Ino, Name, WideCid, cid, printable};
+use crate::types::{Block, FileKind, Ino, Name, WideCid, acl, cid, printable};
 use crate::vfs::{GraftContent, Making};
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -40,6 +40,29 @@ pub(crate) enum Unpacking {
     Car,
 }
 
+/// Who has chosen the archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    Owner,
+    Remote,
+}
+
+/// Removes what would give a local user the rights of another, or access to a device.
+fn disarm(node: &mut ImportNode) {
+    match node.kind {
+        FileKind::File => {
+            node.mode = node.mode.map(|mode| mode & !acl::SETUID_AND_SETGID);
+            node.xattrs.retain(|(name, _)| name != acl::CAPABILITIES.as_bytes());
+        }
+        FileKind::CharDevice | FileKind::BlockDevice => {
+            node.mode = Some(0);
+            node.uid = None;
+            node.xattrs.clear();
+        }
+        _ => {}
+    }
+}
+
 impl Operation for Import {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ImportedTree> {
         let roots: Result<Vec<WideCid>, _> =
@@ -54,11 +77,11 @@ impl Operation for Import {
         let roots = if roots.is_empty() { Roots::ToImport } else { Roots::Given(&roots) };
         let read = Archive::complete(scanner, roots).map_err(archive_error)?;
         let unpacking = if self.as_car { Unpacking::Car } else { Unpacking::Files };
-        unpack(volume, &self.path, (&read, spool), unpacking, progress)
+        unpack(volume, &self.path, (&read, spool), unpacking, Sender::Owner, progress)
     }
 }
 
-/// Imports the archive in a regular file at a new path.
+/// Imports the archive of an HTTP client, which is in a regular file, at a new path.
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],
@@ -70,7 +93,14 @@ pub(crate) fn import(
     let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
         progress(ProgressReport { what: "blocks checked".into(), done, total: None });
     });
-    unpack(volume, path, (&read.map_err(archive_error)?, spool), unpacking, progress)
+    unpack(
+        volume,
+        path,
+        (&read.map_err(archive_error)?, spool),
+        unpacking,
+        Sender::Remote,
+        progress,
+    )
 }
 
 /// The import is cancelled once the path `client` disappears.
@@ -128,6 +158,7 @@ fn unpack(
     path: &[u8],
     (read, spool): (&Archive, Spool),
     unpacking: Unpacking,
+    sender: Sender,
     progress: Progress<'_>,
 ) -> Result<ImportedTree> {
     let tree = if unpacking == Unpacking::Car { Ok(Tree::as_car(read)) } else { Tree::of(read) };
@@ -145,7 +176,7 @@ fn unpack(
     // The closure owns the tree, whose files must be dropped before the spool.
     let (nodes, path) =
         create_atomically(volume, None, path, spool, move |builder, destination| {
-            create_tree(volume, destination, builder, (&tree, names), progress)
+            create_tree(volume, destination, builder, (&tree, names), sender, progress)
         })?;
     let cid = read.wide_roots().first().map(ToString::to_string);
     Ok(ImportedTree { path, cid, nodes, blocks: read.blocks(), car_files })
@@ -226,11 +257,15 @@ fn create_tree(
     (parent, hidden): (Ino, &Name),
     builder: &Making,
     (tree, names): (&Tree<'_>, u64),
+    sender: Sender,
     progress: Progress<'_>,
 ) -> Result<u64> {
     let now = volume.clock.now();
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let make = |at: Ino, name: &Name, node: ImportNode| {
+    let make = |at: Ino, name: &Name, mut node: ImportNode| {
+        if sender == Sender::Remote {
+            disarm(&mut node);
+        }
         let directory = node.kind == FileKind::Directory;
         let new = NewNode {
             kind: node.kind,

@@ -20,7 +20,7 @@ use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
 use crate::store::PackTicket;
 use crate::types::error::{Result, failed};
-use crate::types::{Block, Cid, FileKind, Ino, Name, printable, printable_path};
+use crate::types::{Block, Cid, FileKind, Ino, Name, acl, printable, printable_path};
 use crate::vfs::{GraftContent, Making, VfsError};
 use crate::volume::Volume;
 use crate::volume::spool::Spool;
@@ -130,11 +130,11 @@ impl Builder<'_> {
             target: unescape_name(&entry.target),
             now: volume.clock.now(),
         };
-        // A directory gets its attributes last, so that its entries inherit no ACL.
-        let xattrs = if entry.kind == FileKind::Directory { &[][..] } else { &xattrs };
+        // A directory gets the others last, because its flags would forbid new entries.
+        xattrs.retain(|(name, _)| entry.kind != FileKind::Directory || name == acl::ACCESS);
         let attributes = attributes_of(entry);
         let ino =
-            self.making.graft(parent, name, &node, &attributes, xattrs, None).map_err(fail)?;
+            self.making.graft(parent, name, &node, &attributes, &xattrs, None).map_err(fail)?;
         // The policy precedes the content, so that no copy goes to a backend that it excludes.
         if !entry.policy.is_empty()
             && let Err(error) = self.making.set_policy(ino, &entry.policy)

@@ -6,18 +6,19 @@
 //! `vfs::KernelCache`).
 
 use std::ffi::OsStr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use crate::metadata::{InodeRecord, MetadataError, RenameMode, overriding_flags};
 use crate::node::Found;
 use crate::protocol::handler::Expected;
 use crate::replication::ContentName;
+use crate::runtime::{Directory, descriptor_path};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
@@ -120,13 +121,13 @@ impl NameEditor {
         let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
         let refused = |errno| refused(errno, &entry.what);
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = rustix::fs::openat(CWD, mountpoint, flags, Mode::empty());
+        let root = Directory::open(mountpoint);
         let mut path = PathBuf::from(".");
         for name in &entry.parents {
             path.push(OsStr::from_bytes(name.as_bytes()));
         }
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        let root = root.map_err(refused)?;
+        let root = root.map_err(|error| failed(format!("{}: {error}", entry.what)))?;
         let directory = rustix::fs::openat2(root, path, flags, Mode::empty(), within);
         let directory = directory.map_err(refused)?;
         if rustix::fs::fstat(&directory).map_err(refused)?.st_ino == entry.parent.0 {
@@ -187,7 +188,7 @@ impl NameEditor {
         let Some(above) = self.directory(entry)? else {
             return volume.remove_tree(entry.parent, &entry.name);
         };
-        let path = PathBuf::from(format!("/proc/self/fd/{}", above.as_raw_fd()));
+        let path = descriptor_path(&above);
         let removed = std::fs::remove_dir_all(path.join(OsStr::from_bytes(entry.name.as_bytes())));
         removed.map_err(|error| failed(format!("{}: {error}", entry.what)))
     }

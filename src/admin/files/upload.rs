@@ -79,7 +79,9 @@ impl FileUpload {
         let making = volume.vfs.begin_making(parent, &entry.name);
         let us = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let owner = owner.unwrap_or_else(us);
-        let made = volume.vfs.make(parent, &hidden, FileKind::File, (0o644, 0), owner, b"");
+        // A replacement is private until it has the permissions of its predecessor.
+        let mode = if before.is_some() { 0o600 } else { 0o644 };
+        let made = volume.vfs.make(parent, &hidden, FileKind::File, (mode, 0), owner, b"");
         let made = made.map_err(|e| vfs_failure(e, what))?;
         let dressed =
             before.as_ref().map_or(Ok(()), |(ino, row)| making.dress(made.ino, (*ino, row)));

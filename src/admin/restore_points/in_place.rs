@@ -20,7 +20,7 @@ use crate::volume::lookup::vfs_failure;
 /// A directory that exists in both trees.
 struct Directory {
     staging: StagingName,
-    /// The restore has changed its entries, and with them its modification time.
+    /// The restore has changed its mode, or its entries and with them its modification time.
     is_changed: bool,
 }
 
@@ -104,7 +104,13 @@ impl InPlace<'_, '_> {
                             let set = volume.vfs.set_policy_at(new.ino, &old.inode.policy);
                             set.map_err(|error| vfs_failure(error, &path_of(names)))?;
                         }
-                        ancestors.push(std::mem::replace(&mut directory, Directory::new(new.ino)));
+                        // Likewise, so that they are never more open than they were.
+                        let is_restricted = new.flags().is_empty()
+                            && !has_same_attributes(old, new)
+                            && volume.vfs.attributes.restrict_to(new.ino, old).map_err(failed)?;
+                        let entered =
+                            Directory { is_changed: is_restricted, ..Directory::new(new.ino) };
+                        ancestors.push(std::mem::replace(&mut directory, entered));
                         walk.enter(pair);
                     }
                     (Some(old), Some(new))

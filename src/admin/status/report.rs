@@ -28,11 +28,13 @@ use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALARM};
 use crate::types::error::Result;
 use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{BackendId, name_volume};
+use crate::types::{BackendId, name_volume, named_path};
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
+use crate::volume::owner::replaceable_warning;
 use crate::volume::safety::{Assessor, advice, open_folder_warning};
 use crate::volume::settings::protections::Protections;
+use crate::volume::settings::unconfirmed::Unconfirmed;
 use crate::volume::workers::eviction::over_budget_reason;
 use crate::volume::{Volume, file_names};
 
@@ -128,7 +130,9 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
     safety.warnings.splice(..0, Protections::warning(&volume.dir));
+    safety.warnings.extend(Unconfirmed::warning(&volume.dir));
     safety.warnings.extend(open_folder_warning(&volume.dir));
+    safety.warnings.extend(replaceable_warning(&volume.dir));
     safety.locks.extend(LockedTargets::of(&volume.dir).expiries());
     safety.locks.sort();
     safety.notes.extend(shares::status_note(volume));
@@ -274,7 +278,7 @@ fn local_store(
     Location {
         id: "local".to_owned(),
         kind: "local".to_owned(),
-        url: volume.dir.join("store").display().to_string(),
+        url: named_path(&volume.dir).join("store").display().to_string(),
         state: if failure.is_some() { BackendState::Degraded } else { BackendState::Up },
         copies: replica_count(stats, &BackendId::local()),
         used_bytes: usage.used_bytes,

@@ -28,6 +28,9 @@ pub struct BackendKind {
     pub(crate) address_example: &'static str,
     pub(crate) settings: &'static [Setting],
     pub(crate) auth_help: &'static str,
+    /// Whether the host of a URL is the server that receives the credentials, and not a bucket or
+    /// a folder.
+    pub(crate) has_host: bool,
     /// Whether a public IPFS gateway can serve the stored blocks.
     pub(crate) is_on_ipfs: bool,
     /// Whether the probe writes nothing and renews credentials, so that it also runs while the
@@ -68,6 +71,7 @@ impl BackendKind {
             address_example: "",
             settings: &[],
             auth_help: "the credentials",
+            has_host: true,
             is_on_ipfs: false,
             has_read_only_probe: false,
             gather: Duration::from_secs(1),
@@ -101,6 +105,10 @@ impl BackendKind {
     #[must_use]
     pub const fn with_auth_help(self, auth_help: &'static str) -> Self {
         Self { auth_help, ..self }
+    }
+
+    pub(crate) const fn without_host(self) -> Self {
+        Self { has_host: false, ..self }
     }
 
     pub(crate) const fn on_ipfs(self) -> Self {

@@ -20,13 +20,16 @@ pub struct Setting {
     pub(crate) help: &'static str,
     pub(crate) is_expert: bool,
     pub(crate) role: SettingRole,
+    /// Its value can decide which server receives the credentials.
+    pub(crate) names_server: bool,
 }
 
 impl Setting {
     /// Describes the parameter `key`. The dashboard shows `label`, and `example` as a placeholder.
     #[must_use]
     pub const fn new(key: &'static str, label: &'static str, example: &'static str) -> Self {
-        Self { key, label, example, help: "", is_expert: false, role: SettingRole::Ordinary }
+        let role = SettingRole::Ordinary;
+        Self { key, label, example, help: "", is_expert: false, role, names_server: false }
     }
 
     /// Adds one line of help.
@@ -42,14 +45,26 @@ impl Setting {
     }
 
     /// Marks a setting that controls how this machine reaches the storage. Recovery takes it from
-    /// the URL that the user gives, and it is dropped when the backend's address changes.
+    /// the URL that the user gives, and it is dropped when the backend's address changes. It may
+    /// redirect the credentials, so an HTTP client cannot change it on a backend that has some.
     #[must_use]
     pub const fn connection(self) -> Self {
+        Self { role: SettingRole::Connection, names_server: true, ..self }
+    }
+
+    /// Like [`Self::connection`], for a setting that cannot redirect the credentials.
+    pub(crate) const fn protocol(self) -> Self {
         Self { role: SettingRole::Connection, ..self }
+    }
+
+    /// Marks a part of the backend's address that selects a server.
+    pub(crate) const fn server(self) -> Self {
+        Self { names_server: true, ..self }
     }
 
     /// Marks a [connection](Self::connection) setting that selects credentials or can run a
     /// program. It is left out of checkpoint manifests, and recovery never takes it from a backend.
+    /// An HTTP client can use only the values that the volume's owner has configured.
     #[must_use]
     pub const fn credential(self) -> Self {
         Self { role: SettingRole::Credential, ..self }
@@ -66,12 +81,13 @@ impl Setting {
         .connection();
 
     pub(crate) const ENDPOINT: Self = Self::new("endpoint", "Endpoint", "https://minio.lan:9000")
-        .with_help("Leave empty for the provider's own endpoint.");
+        .with_help("Leave empty for the provider's own endpoint.")
+        .server();
 
     pub(crate) const CONDITIONAL: Self = Self::new("conditional", "Conditional writes", "1")
         .with_help("Set to 0 if the store rejects If-Match and If-None-Match.")
         .expert()
-        .connection();
+        .protocol();
 
     pub(crate) const VERSIONED: Self = Self::new("versioned", "Accept versioning", "1")
         .with_help("Set to 1 once a lifecycle rule expires old versions, to end the warning.")

@@ -4,11 +4,14 @@ use std::fmt::Write;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::cli::mount::command::program_path;
-use crate::volume::mountpoint::memory::{base_directory, state_directory};
+use crate::cli::output::shown;
+use crate::runtime::{base_directory, is_replaceable, program_path};
+use crate::types::Suggestion;
+use crate::types::error::{Result, failed, usage};
+use crate::volume::mountpoint::memory::state_directory;
 
 const TEMPLATE: &str = include_str!("../../../scripts/packaging/cairn-folder@.service");
 /// The path of the program in the template.
@@ -27,6 +30,19 @@ pub(super) fn occasion() -> &'static str {
 /// Returns whether systemd manages this machine, as `sd_booted(3)` does.
 pub(super) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
+}
+
+/// Fails if a unit of root would run a program that another user can change.
+pub(super) fn check_program() -> Result<()> {
+    let program = program_path().map_err(failed)?;
+    let found = fs::metadata(&program).map_err(failed)?;
+    if !is_system() || found.uid() == 0 && found.mode() & 0o022 == 0 && !is_replaceable(&program) {
+        return Ok(());
+    }
+    let problem =
+        format!("another user can change {}, which root would run at boot", shown(&program));
+    let install = Suggestion::program("install").path(&program).words("/usr/local/bin/cairn");
+    Err(usage(problem).with_hint(format!("run {install}, and use that copy")))
 }
 
 /// Writes each byte for which `is_plain` is false as `\xNN`.

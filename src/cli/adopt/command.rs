@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 
-use super::autostart::{Unit, has_systemd, occasion};
+use super::autostart::{Unit, check_program, has_systemd, occasion};
 use super::backends::{resolved, url_with_id};
 use super::dialogue::{
     confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, with_volume,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
-use crate::admin::adopt::folder::renew;
 use crate::admin::adopt::move_in;
+use crate::admin::adopt::renew::renew;
 use crate::admin::adopt::report::Moved;
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::backends::BackendSpec;
@@ -22,16 +22,17 @@ use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
-use crate::cli::mount::command::mount_existing;
+use crate::cli::mount::command::{check_mountpoint, mount_existing};
 use crate::cli::output::{Output, ask, is_interactive, shown};
+use crate::cli::owner::enter_or_reserve;
 use crate::cli::volume::setup::volume_dir;
-use crate::config::{Config, LocalChange, Settings};
+use crate::config::{AccessConfig, Config, LocalChange, MOUNT_FLAGS_KEY, Settings};
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::runtime::{Shutdown, UseKind, failpoint, uses_below};
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::types::{ByteSize, Suggestion, counted};
+use crate::types::{ByteSize, Suggestion, counted, named_path};
 use crate::volume::create::prepare_folder;
 use crate::volume::identity::Identity;
 use crate::volume::mountpoint::hidden::HiddenFiles;
@@ -64,6 +65,9 @@ pub(crate) struct Adopt {
     /// Mount the folder at each login, or for root at each boot, with a systemd unit.
     #[arg(long)]
     autostart: bool,
+    /// Move a folder that is encrypted at rest into a volume directory that is not.
+    #[arg(long)]
+    allow_plaintext: bool,
 }
 
 /// The output of `cairn adopt`.
@@ -80,6 +84,9 @@ struct Adopted<'a> {
 
 pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     let folder = resolve_folder(&request.folder)?;
+    if request.autostart {
+        check_program()?;
+    }
     if let Some(volume) = mounted_at(&folder)? {
         output.set_volume(&volume);
         check_mounted(request, &folder, &volume)?;
@@ -90,8 +97,13 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         None => choose_volume(&folder)?,
     };
     output.set_volume(&volume);
+    check_mountpoint(&volume, &folder)?;
+    let volume = enter_or_reserve(&volume)?;
     let plan = Plan::new(folder, volume, &request.backends, request.local.change(), output)?;
     let Plan { folder, volume, .. } = &plan;
+    if !request.allow_plaintext {
+        plan.refuse_decryption()?;
+    }
     confirm(&plan.describe()?, request.yes)?;
     set_up(&plan, request.local.change(), output)?;
     let shell_note = stale_directory_note(folder);
@@ -171,6 +183,13 @@ fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<()> {
     if config.policy() != plan.policy {
         Config::set_policy(dir, &plan.policy).map_err(failed)?;
     }
+
+    let mut flags = config.access.mount_flags().unwrap_or_default();
+    flags.retain(|flag| !plan.mount_flags.contains(flag));
+    flags.extend(&plan.mount_flags);
+    let values = [(MOUNT_FLAGS_KEY.to_owned(), AccessConfig::mount_flags_text(&flags))].into();
+    Config::set(dir, &values).map_err(failed)?;
+
     let least = alarm_bytes(&plan.survey);
     let alarms = [
         ("capacity.alarm_bytes", config.capacity.alarm_bytes),
@@ -240,7 +259,7 @@ fn conclude(
         ]);
     }
     let mountpoint = folder.display().to_string();
-    let dir = volume.display().to_string();
+    let dir = named_path(volume).display().to_string();
     output.lines(&Adopted { mountpoint, volume: dir, files, bytes, state, moved }, &lines);
     offer_autostart(request, folder, volume, output)
         .map_err(|error| failed(format!("cannot set up the mount at {}: {error}", occasion())))?;
@@ -259,7 +278,8 @@ fn offer_autostart(
 ) -> std::io::Result<()> {
     let unit = Unit::of(folder)?;
     let when = occasion();
-    let may_ask = !request.yes && !unit.is_enabled() && is_interactive() && has_systemd();
+    let can_start = has_systemd() && check_program().is_ok();
+    let may_ask = !request.yes && !unit.is_enabled() && is_interactive() && can_start;
     if request.autostart || may_ask && ask(&format!("Mount it at every {when}?"))? {
         remember(folder, volume)?;
         unit.enable()?;

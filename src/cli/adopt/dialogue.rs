@@ -9,7 +9,7 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr, shown};
 use crate::daemon::has_joined;
 use crate::protocol::handler::Progress;
-use crate::runtime::raise_descriptor_limit;
+use crate::runtime::{Directory, raise_descriptor_limit};
 use crate::types::Suggestion;
 use crate::types::error::{Result, failed, not_found, usage};
 use crate::volume::Volume;
@@ -20,9 +20,11 @@ pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf> {
     let path =
         std::path::absolute(expand_home(typed.to_owned()).map_err(usage)?).map_err(failed)?;
     crate::fuse::clear_dead(&path).map_err(failed)?;
-    match path.canonicalize() {
-        Ok(folder) if folder.is_dir() => Ok(folder),
-        Ok(_) => Err(usage(format!("{} is not a directory", shown(&path)))),
+    match Directory::open(&path).and_then(|folder| folder.canonical_path()) {
+        Ok(folder) => Ok(folder),
+        Err(error) if error.kind() == ErrorKind::NotADirectory => {
+            Err(usage(format!("{} is not a directory", shown(&path))))
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Err(not_found(format!("{} does not exist", shown(&path))))
         }

@@ -17,8 +17,8 @@ use crate::cli::mount::unmount::unmount_volume;
 use crate::cli::output::{Output, shown};
 use crate::protocol::operations::status::report::GetStatus;
 use crate::types::error::{ErrorCode, Result, failed, not_found};
-use crate::types::{ByteSize, Suggestion, counted};
-use crate::volume::mountpoint::memory::{forget, remember, remembered};
+use crate::types::{ByteSize, Suggestion, counted, named_path};
+use crate::volume::mountpoint::memory::{forget, remember, remembered, with_same_owner};
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::startup::Intent;
 
@@ -55,14 +55,17 @@ fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target>
     if is_mounted {
         return Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone());
     }
-    let Some(volume) = request.volume.clone().or_else(|| remembered(folder)) else {
+    if request.volume.is_some() {
+        return Target::of_volume(request.volume.clone());
+    }
+    let Some(volume) = remembered(folder) else {
         return Err(not_found(format!(
             "{} is a plain folder\nhint: if it belongs to a volume that is not mounted, name that \
              with --volume DIR",
             shown(folder)
         )));
     };
-    Target::of_volume(Some(volume))
+    Target::of_volume(Some(with_same_owner(folder, &volume)?))
 }
 
 pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
@@ -118,7 +121,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     ];
     let left = Left {
         folder: folder.display().to_string(),
-        volume: volume.display().to_string(),
+        volume: named_path(volume).display().to_string(),
         files: status.files,
         bytes: status.bytes,
         moved,

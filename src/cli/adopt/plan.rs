@@ -10,16 +10,17 @@ use crate::admin::adopt::report::Findings;
 use crate::admin::adopt::survey::Survey;
 use crate::backends::{BackendSpec, overlaps};
 use crate::cli::client::is_same_directory;
-use crate::cli::mount::command::check_mountpoint;
 use crate::cli::output::{Output, shown};
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::replication::Policy;
-use crate::runtime::{Room, uses_below, watchers_of};
+use crate::runtime::{
+    Room, base_directory, encryption_of, is_replaceable, uses_below, watchers_of,
+};
 use crate::types::error::{Result, failed, usage};
 use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
-use crate::volume::mountpoint::memory::{base_directory, remembered};
+use crate::volume::mountpoint::memory::{remembered, with_same_owner};
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::recovery::existing_volumes;
 
@@ -30,29 +31,39 @@ pub(super) struct Plan {
     pub added: Vec<BackendSpec>,
     pub policy: Policy,
     pub survey: Survey,
+    /// The restrictions of the folder's filesystem, such as `nosuid`.
+    pub mount_flags: Vec<&'static str>,
+    /// What encrypts the folder, or a part of it, at rest.
+    encryption: Option<&'static str>,
     is_resumed: bool,
     backends: Vec<BackendSpec>,
     needed_bytes: u64,
 }
 
 /// Returns the volume that the folder remembers, or else an unused path, if possible on the folder's
-/// filesystem, where the originals make room for it.
+/// filesystem, where the originals make room for it. Root's is one that no other user can replace.
 pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf> {
     if let Some(known) = remembered(folder).filter(|known| known.is_dir()) {
-        return Ok(known);
+        return with_same_owner(folder, &known);
     }
     let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
     let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
     let in_home = data.join("cairn").join(name);
-    let beside =
-        folder.with_file_name(OsString::from_iter([".".as_ref(), name, ".cairn".as_ref()]));
+    let hidden = OsString::from_iter([".".as_ref(), name, ".cairn".as_ref()]);
+    let is_root = rustix::process::geteuid().is_root();
+    let mut above = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
+    let beside = above.find(|path| !is_root || !is_replaceable(path));
     let suits = |path: &Path| -> Result<bool> {
         Ok(device_of(path)? == device_of(folder)?
             && !overlaps(path, folder).map_err(failed)?
             && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
     };
-    let is_beside = !suits(&in_home)? && suits(&beside)? && check_folder(&beside).is_ok();
-    let first = if is_beside { beside } else { in_home };
+    let first = match beside {
+        Some(beside) if !suits(&in_home)? && suits(&beside)? && check_folder(&beside).is_ok() => {
+            beside
+        }
+        _ => in_home,
+    };
     let mut unused = first.clone();
     let mut number = 1;
     while unused.exists() {
@@ -97,7 +108,6 @@ impl Plan {
         local: LocalChange,
         output: &Output,
     ) -> Result<Self> {
-        check_mountpoint(&volume, &folder)?;
         crate::fuse::check_support()
             .map_err(|missing| failed(format!("{}; {}", missing.cause, missing.fix)))?;
         check_folder(&volume)?;
@@ -141,13 +151,73 @@ impl Plan {
             survey.bytes
         };
         let needed_bytes = duplicated + RESERVE_BYTES;
-        let plan =
-            Self { folder, volume, added, policy, survey, is_resumed, backends, needed_bytes };
+        let unexamined = |error| failed(format!("{}: {error}", shown(&folder)));
+        let mount_flags = crate::fuse::restrictions_of(&folder).map_err(unexamined)?;
+        let encryption = encryption_of(&folder).map_err(unexamined)?;
+        let encryption = encryption.or(survey.encrypted.as_ref().map(|_| "fscrypt"));
+        let plan = Self {
+            folder,
+            volume,
+            added,
+            policy,
+            survey,
+            mount_flags,
+            encryption,
+            is_resumed,
+            backends,
+            needed_bytes,
+        };
         // A resumed adoption has copied some of the files that the survey counts.
         if !is_resumed {
             plan.check_space(role)?;
         }
         Ok(plan)
+    }
+
+    /// Describes how the volume directory would expose files that are encrypted at rest.
+    fn decryption(&self) -> Result<Option<String>> {
+        let Some(product) = self.encryption else { return Ok(None) };
+        if encryption_of(existing(&self.volume)).map_err(failed)?.is_some() {
+            return Ok(None);
+        }
+        let is_whole = encryption_of(&self.folder).map_err(failed)?.is_some();
+        let encrypted =
+            self.survey.encrypted.as_ref().filter(|_| !is_whole).unwrap_or(&self.folder);
+        Ok(Some(format!(
+            "{} is encrypted with {product}, but the volume {} would hold its files in plaintext",
+            shown(encrypted),
+            shown(&self.volume)
+        )))
+    }
+
+    /// Fails if a new adoption would decrypt files.
+    pub fn refuse_decryption(&self) -> Result<()> {
+        match self.decryption()?.filter(|_| !self.is_resumed) {
+            Some(problem) => Err(usage(problem).with_hint(
+                "choose an encrypted directory with --volume DIR, or accept that with \
+                 --allow-plaintext; encrypt=1 protects only a backend",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the lines about the protections that the folder has now.
+    fn describe_protections(&self) -> Result<Vec<String>> {
+        let mut lines = Vec::from_iter(self.decryption()?.map(|problem| problem + "."));
+        let is_plaintext = |spec: &BackendSpec| {
+            let disk = spec.path().and_then(|path| encryption_of(existing(&path)).ok().flatten());
+            !spec.is_encrypted() && disk.is_none()
+        };
+        if self.encryption.is_some() && self.backends.iter().any(is_plaintext) {
+            lines.push(
+                "The files are encrypted now, but a backend without encrypt=1 gets plaintext."
+                    .into(),
+            );
+        }
+        if !self.mount_flags.is_empty() {
+            lines.push(format!("Every mount keeps the folder's {}.", self.mount_flags.join(",")));
+        }
+        Ok(lines)
     }
 
     fn check_space(&self, role: LocalRole) -> Result<()> {
@@ -226,6 +296,7 @@ impl Plan {
                 "Only you can enter the mount; one that root makes is open to other users.".into(),
             );
         }
+        lines.extend(self.describe_protections()?);
         if survey.linked_outside > 0 {
             let files = counted(survey.linked_outside, "file has", "files have");
             lines.push(format!(

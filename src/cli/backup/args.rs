@@ -14,6 +14,7 @@ use crate::archive::backup::retention::{Retention, parse_within};
 use crate::archive::backup::{Compression, Location};
 use crate::backends::encryption::passphrase::starts_with_comment;
 use crate::cli::output::Output;
+use crate::cli::owner;
 use crate::types::ByteSize;
 use crate::types::error::{Result, usage};
 
@@ -343,6 +344,13 @@ impl KeyArguments {
             credentials.passphrase = match std::env::var(PASSPHRASE_VARIABLE) {
                 Err(std::env::VarError::NotUnicode(_)) => {
                     return Err(usage(format!("{PASSPHRASE_VARIABLE} is not valid UTF-8")));
+                }
+                Err(_) if owner::was_set(PASSPHRASE_VARIABLE) => {
+                    return Err(usage(format!(
+                        "root does not pass {PASSPHRASE_VARIABLE} to the volume's owner\n\
+                         hint: to give that user the passphrase, run `printenv \
+                         {PASSPHRASE_VARIABLE} | cairn ... --passphrase-file /dev/stdin`"
+                    )));
                 }
                 value => value.ok(),
             };

@@ -19,7 +19,8 @@ use crate::archive::backup::{Location, Progress, check, create, prune, restore};
 use crate::backends::{BackendSpec, public_warning};
 use crate::cli::args::path::expand_home;
 use crate::cli::args::time::check_time_zone;
-use crate::cli::client::{Target, mounts, termination_flag};
+use crate::cli::client::{Target, mount_containing, mounts};
+use crate::cli::exit::termination_flag;
 use crate::cli::key::plaintext::warn_of_plaintext_backup;
 use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
@@ -33,8 +34,9 @@ use crate::protocol::operations::status::report::ListBackends;
 use crate::runtime::{Clock, SystemClock};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{counted, printable, printable_path};
-use crate::volume::identity::Identity;
+use crate::volume::identity::{Identity, default_volume};
 use crate::volume::lookup::unknown_backend;
+use crate::volume::owner::own_volume;
 
 /// Number of steps between updates of the progress display.
 const PROGRESS_EVERY: u64 = 16;
@@ -75,18 +77,16 @@ pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &O
     }
 }
 
-/// Returns the folders of the mounted volumes, and of `named`.
+/// Returns the folders of this user's mounted volumes, and of `named` or else the default volume.
 fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
-    let mounted = mounts().into_iter().map(|mount| mount.volume);
-    mounted.chain(named.map(|one| one.volume().to_owned()))
+    let named = named.map_or_else(default_volume, |one| one.volume().to_owned());
+    let all = mounts().into_iter().map(|mount| mount.volume).chain([named]);
+    all.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
 }
 
 fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Location::parse(from)?;
-    let named = match volume {
-        None => Target::of_volume(None).ok(),
-        volume => Some(Target::of_volume(volume)?),
-    };
+    let named = volume.map(|dir| Target::of_volume(Some(dir))).transpose()?;
     let mut users = known_volumes(named.as_ref()).map(|dir| LockedTargets::of(&dir));
     if stop {
         let was_known =
@@ -140,9 +140,7 @@ fn drill_backups(
         let is_source = |dir: &PathBuf| {
             Identity::load(dir).is_ok_and(|one| one.id.to_string() == manifest.volume)
         };
-        let named = Target::of_volume(None).ok();
-        if let Some(dir) = known_volumes(named.as_ref()).find(is_source).filter(|_| outcome.is_ok())
-        {
+        if let Some(dir) = known_volumes(None).find(is_source).filter(|_| outcome.is_ok()) {
             BackupLog::of(&dir).note_drill(&BackupRecord::of_drill(
                 &manifests[..=position],
                 &arguments.location()?,
@@ -221,23 +219,26 @@ fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) ->
 }
 
 /// Returns the volume whose mount contains a path, which need not exist.
-fn volume_of(path: &Path) -> Result<Option<Target>> {
+fn volume_of(path: &Path) -> Result<Option<PathBuf>> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
-    let found = existing.map(|path| Target::try_of_path(&path)).transpose()?.flatten();
+    let found = existing.map(|path| mount_containing(&path)).transpose()?.flatten();
     Ok(found.map(|(volume, _)| volume))
 }
 
 /// Checks, before anything is restored, that the destination's volume has the backend `id`.
-fn check_backend(volume: Option<&Target>, id: &str, output: &Output) -> Result<()> {
+fn check_backend(volume: Option<&PathBuf>, id: &str, output: &Output) -> Result<()> {
     let volume = volume.ok_or_else(|| usage("--backend needs a destination in a Cairn mount"))?;
-    let backends = volume.call(&ListBackends {}, output)?;
+    let backends = Target::of_volume(Some(volume.clone()))?.call(&ListBackends {}, output)?;
     let ids = || backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local");
     if ids().any(|known| known == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
 }
 
 fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
-    let (volume, path) = Target::of_path(&directory.canonicalize().map_err(failed)?)?;
+    let directory = directory.canonicalize().map_err(failed)?;
+    // The files are restored, so root must not repeat the command as another user.
+    volume_of(&directory)?.iter().try_for_each(|dir| own_volume(dir).map(drop))?;
+    let (volume, path) = Target::of_path(&directory)?;
     volume.call(&SetQuota { path, bytes, inodes }, output).map(drop)
 }
 

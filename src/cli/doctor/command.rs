@@ -123,11 +123,24 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         Ok(status) => replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
+    checks.extend(cluster(target, is_mounted, output));
     // They may be the status's verdict already.
     let is_new = |hidden: &Finding| checks.iter().all(|one| one.detail != hidden.detail);
     let hidden = directory::hidden_files(dir).filter(is_new);
     checks.extend(hidden);
     checks
+}
+
+fn cluster(target: &Target, is_mounted: bool, output: &Output) -> Vec<Finding> {
+    // The other checks report a daemon that does not respond.
+    let Some(Ok(Some(cluster))) = is_mounted.then(|| target.call(&GetCluster {}, output)) else {
+        return Vec::new();
+    };
+    let finding = |warning: &String| {
+        let (detail, fix) = warning.rsplit_once("; ").unwrap_or((warning, "see the cluster guide"));
+        Check("cluster").warning(detail, fix)
+    };
+    cluster.warnings.iter().map(finding).collect()
 }
 
 fn can_be_elected(target: &Target, output: &Output) -> bool {

@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::Access;
 
 use super::finding::{Check, Finding};
-use crate::cli::client::mounts;
+use crate::cli::client::{is_same_directory, mounts};
 use crate::types::{ByteSize, Suggestion};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Lock;
@@ -18,7 +18,7 @@ const EXHAUSTED_BYTES: u64 = 96 << 20;
 const LOW_BYTES: u64 = 2 << 30;
 
 pub(super) fn permissions(dir: &Path) -> Finding {
-    let (check, shown) = (Check("permissions"), dir.display());
+    let (check, shown) = (Check("permissions"), crate::cli::output::shown(dir));
     let found = match std::fs::metadata(dir) {
         Ok(found) => found,
         Err(error) => {
@@ -86,14 +86,15 @@ pub(super) fn free_space(dir: &Path) -> Finding {
 
 pub(super) fn mount(dir: &Path) -> Finding {
     let check = Check("mount");
-    let Some(mount) = mounts().into_iter().find(|mount| mount.volume == dir) else {
+    let Some(mount) = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, dir))
+    else {
         return check.ok("not mounted");
     };
     let shown = mount.mountpoint.display();
     if Lock::is_held(dir) {
         return check.ok(format!("mounted at {shown}"));
     }
-    let log = dir.join("daemon.log");
+    let log = crate::types::named_path(dir).join("daemon.log");
     check.problem(
         format!("{shown} is mounted, but its daemon has exited; see {}", log.display()),
         format!("run {}", Suggestion::cairn("mount").path(&mount.mountpoint).on(dir)),

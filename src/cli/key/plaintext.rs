@@ -5,6 +5,7 @@ use std::path::Path;
 use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
 use crate::backends::{BackendSpec, plaintext_warning};
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
+use crate::cli::owner::was_set;
 use crate::config::Settings;
 use crate::types::error::{Result, failed};
 
@@ -51,9 +52,9 @@ pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<()> {
 
 /// Warns that a backup without keys is plaintext, if the user may believe otherwise.
 pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output) {
-    let variable = BACKEND_VARIABLES.into_iter().find(|name| std::env::var_os(name).is_some());
+    let variable = BACKEND_VARIABLES.into_iter().find(|name| was_set(name));
     let guesses = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
-    let guess = guesses.into_iter().find(|name| std::env::var_os(name).is_some());
+    let guess = guesses.into_iter().find(|name| was_set(name));
     let reason = match variable.or(guess) {
         Some(name) if variable.is_none() => format!("{name} has no effect"),
         Some(name) => format!("{name} is for backends"),

@@ -10,7 +10,9 @@ use crate::cli::volume::setup::volume_dir;
 use crate::types::Suggestion;
 use crate::types::error::{Error, Result, not_found, usage};
 use crate::volume::identity::Identity;
-use crate::volume::mountpoint::memory::{remember, remembered};
+use crate::volume::mountpoint::memory::{
+    remember, remembered, with_same_identity, with_same_owner,
+};
 
 pub(super) struct Choice {
     pub volume: PathBuf,
@@ -26,7 +28,9 @@ impl Choice {
         if request.remembered {
             return match last {
                 _ if named.is_some() => Err(usage("--remembered and --volume exclude each other")),
-                Some(last) if Identity::exists(&last) => chosen(last),
+                Some(last) if Identity::exists(&last) => {
+                    chosen(with_same_identity(mountpoint, &last)?)
+                }
                 Some(last) => Err(missing(mountpoint, &last)),
                 None => Err(usage(format!(
                     "{} remembers no volume\nhint: mount it once with --volume DIR",
@@ -54,7 +58,7 @@ impl Choice {
                 ));
                 Ok(Self { volume: usual, is_guest: true })
             }
-            (false, true) => chosen(last),
+            (false, true) => chosen(with_same_owner(mountpoint, &last)?),
             (false, false) if request.backends.is_empty() && !options.create => {
                 Err(missing(mountpoint, &last))
             }

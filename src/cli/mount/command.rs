@@ -27,6 +27,7 @@ use crate::cli::client::{Target, mounts};
 use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
+use crate::cli::owner::enter_or_reserve;
 use crate::cli::volume::setup::create_options;
 use crate::config::{Config, LocalChange, Settings};
 use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
@@ -34,13 +35,14 @@ use crate::fuse::MountOptions;
 use crate::protocol::operations::daemon::Remount;
 use crate::protocol::request::Message;
 use crate::protocol::socket::send;
-use crate::runtime::{Shutdown, Worker};
+use crate::runtime::{Directory, Shutdown, Worker, program_path};
 use crate::telemetry::{LogFormat, init_logging};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::volume::folder_check::check_folder;
+use crate::types::named_path;
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
+use crate::volume::owner::{Ownership, ownership};
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode, check_local};
 
@@ -104,12 +106,16 @@ fn mount_with_options(
     };
     crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
     if request.mkdir {
-        std::fs::create_dir_all(&mountpoint).map_err(cannot("create", &mountpoint))?;
+        Directory::create_all(&mountpoint, 0o777).map_err(cannot("create", &mountpoint))?;
     }
-    let choice = Choice::of(request, &options, &mountpoint)?;
+    let mut choice = Choice::of(request, &options, &mountpoint)?;
+    output.set_volume(&choice.volume);
+    check_mountpoint(&choice.volume, &mountpoint)?;
+    if request.must_exist && !options.create && !Identity::exists(&choice.volume) {
+        return Err(missing_volume(&choice.volume));
+    }
+    choice.volume = enter_or_reserve(&choice.volume)?;
     let dir = choice.volume.clone();
-    output.set_volume(&dir);
-    check_mountpoint(&dir, &mountpoint)?;
     if !mode.read_only && Identity::exists(&dir) {
         Transition::Adopting.refuse(&dir)?;
     }
@@ -135,7 +141,7 @@ fn mount_with_options(
         }
         let mounted = Mounted {
             mountpoint: mountpoint.display().to_string(),
-            volume: dir.display().to_string(),
+            volume: named_path(&dir).display().to_string(),
         };
         if !request.quiet {
             let access = if mode.read_only { " read-only" } else { "" };
@@ -182,9 +188,9 @@ pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
             mountpoint.display()
         )));
     }
-    let reason = match std::fs::metadata(mountpoint) {
-        Ok(found) if found.is_dir() => return Ok(()),
-        Ok(_) => "not a directory".to_owned(),
+    let reason = match Directory::open(mountpoint) {
+        Ok(_) => return Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => "not a directory".into(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             "no such directory; create it with mkdir -p".to_owned()
         }
@@ -257,13 +263,21 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
         ));
     }
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
+    let dir = mounted_volume(&mountpoint)?;
+    // Only root can remount. Another user's mount always has these flags, and must not lose them.
+    let (dir, kept) = match ownership(&dir)? {
+        Ownership::Own(dir) => {
+            let kept = Settings::load(&dir).map_err(usage)?.access.mount_flags();
+            (dir, kept.unwrap_or_default())
+        }
+        Ownership::Other(_) => (dir, vec!["nosuid", "nodev"]),
+    };
     let kernel = MountOptions {
         read_only: request.read_only || options.read_only,
-        kernel_options: options.kernel.clone(),
+        kernel_options: crate::fuse::with_restrictions(&options.kernel, &kept),
         ..MountOptions::default()
     };
     let notify_daemon = || {
-        let dir = mounted_volume(&mountpoint)?;
         let (read_only, access_times) = (kernel.read_only, options.access_times());
         let message = Message::new(&Remount { read_only, access_times })?;
         let gone = || failed(format!("{}: daemon not responding", mountpoint.display()));
@@ -304,10 +318,6 @@ fn prepare(
     if exists && Lock::is_held(Target::of_volume(Some(dir.to_owned()))?.volume()) {
         // Fails unless the lock belongs to a mount that is shutting down and releases it.
         drop(Lock::take(dir)?);
-    } else if !exists && request.must_exist && !options.create {
-        return Err(missing_volume(dir));
-    } else if !exists {
-        check_folder(dir)?;
     }
     let prepare_own = |backends: &[String], local| prepare_volume(dir, backends, local, start);
     match sharing {
@@ -335,7 +345,7 @@ fn prepare_volume(
         crate::cli::volume::recover::warn_of_existing(dir, backends, true)?;
         ensure_keys(dir, backends)?;
         Volume::create(dir, &options)?;
-        print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
+        print_stderr(format_args!("cairn: created a new, empty volume in {}", shown(dir)));
         return Ok(());
     }
     let config = Settings::load(dir).map_err(usage)?;
@@ -372,14 +382,6 @@ fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
     Ok((dir, path, reader))
 }
 
-/// Returns the path of this program, even if an upgrade has replaced it during a long command.
-pub(crate) fn program_path() -> std::io::Result<PathBuf> {
-    let path = std::env::current_exe()?;
-    let replaced =
-        path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
-    Ok(replaced.unwrap_or(path))
-}
-
 /// Starts the daemon and waits until it reports that the mount is ready.
 fn spawn(
     dir: &Path,
@@ -398,7 +400,7 @@ fn spawn(
     let mut command = Process::new(&binary);
     // The binary may be installed as `mount.cairn`, and it dispatches on `argv[0]`.
     command.arg0("cairn").arg("mount").arg(mountpoint);
-    command.arg("--volume").arg(dir).arg("--foreground").arg("--ready").arg(&ready);
+    command.arg("--volume").arg(named_path(dir)).arg("--foreground").arg("--ready").arg(&ready);
     if request.read_only {
         command.arg("--read-only");
     }

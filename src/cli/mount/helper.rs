@@ -13,6 +13,7 @@ use super::options::{Options, split};
 use crate::cli::output::print_stderr;
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::volume::identity::Identity;
+use crate::volume::owner::{Ownership, ownership};
 
 const USAGE: &str =
     "usage: mount.cairn VOLUME MOUNTPOINT [-sfnvrw] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]";
@@ -175,7 +176,9 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()>
         return mounted_volume(mountpoint).map(drop);
     }
     check_mountpoint(volume, mountpoint)?;
-    if Identity::exists(volume) {
+    if Identity::exists(volume)
+        && let Ownership::Own(volume) = &ownership(volume)?
+    {
         Identity::load(volume)?;
         let invalid = |text: String| Error::new(ErrorCode::Usage, text);
         let config = crate::config::Settings::load(volume).map_err(|e| invalid(e.to_string()))?;

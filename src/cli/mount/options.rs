@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::config::RESTRICTIONS;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::AccessTimes;
 use crate::types::error::{Result, usage};
@@ -82,9 +83,16 @@ impl Options {
         }
         let (key, value) =
             word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
-        if let Some((flag, _)) = KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off) {
-            self.kernel.retain(|known| known != flag);
-            self.kernel.extend((word == *flag).then(|| word.to_owned()));
+        if let Some((flag, opposite)) =
+            KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off)
+        {
+            self.kernel.retain(|known| known != flag && known != opposite);
+            if word == *flag {
+                self.kernel.push(word.to_owned());
+            } else if RESTRICTIONS.contains(flag) {
+                // It lifts a restriction that the volume would add.
+                self.kernel.push((*opposite).to_owned());
+            }
             return Ok(());
         }
         match (key, value) {
@@ -164,7 +172,8 @@ mod tests {
     #[test]
     fn last_option_wins() {
         for (on, off) in KERNEL_FLAGS {
-            assert_eq!(parse(&format!("{on},{off}")).unwrap(), Options::default());
+            assert_eq!(parse(&format!("{on},{off}")).unwrap(), parse(off).unwrap());
+            assert!(!parse(off).unwrap().kernel.contains(&on.to_owned()));
             assert_eq!(parse(&format!("{on},{off},{on},{on}")).unwrap().kernel, [on]);
         }
     }

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::admin::adopt::report::Findings;
-use crate::cli::client::{MountEntry, Target, is_same_directory, mounts, volume_not_found};
+use crate::cli::client::{
+    MountEntry, Target, is_same_directory, mount_containing, mounts, volume_not_found,
+};
 use crate::cli::output::{Output, shown};
 use crate::protocol::operations::daemon::{Unmount, Unmounted};
 use crate::protocol::request::{Message, decode};
@@ -52,7 +54,7 @@ impl UnmountOutcome {
 fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf> {
     if let Some(path) = &path {
         let is_root = |path: &Path| {
-            Target::try_of_path(path)
+            mount_containing(path)
                 .is_ok_and(|found| found.is_some_and(|(_, inner)| inner.is_empty()))
         };
         if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {

@@ -14,7 +14,7 @@ pub(super) use self::progress::Progress;
 use crate::telemetry::repeats::take_repeat_summaries;
 use crate::types::error::Error;
 pub(super) use crate::types::shell_word;
-use crate::types::{name_volume, printable};
+use crate::types::{name_volume, named_path, printable};
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {
@@ -75,7 +75,7 @@ pub(super) fn or_dash(value: Option<impl Display>) -> String {
 
 /// Formats a path with control characters escaped.
 pub(super) fn shown(path: &Path) -> String {
-    printable(&path.to_string_lossy())
+    printable(&named_path(path).to_string_lossy())
 }
 
 impl Output {

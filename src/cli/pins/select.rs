@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::client::Target;
+use crate::cli::client::{Target, mount_containing};
 use crate::cli::output::Output;
 use crate::protocol::operations::pins::What;
 use crate::protocol::request::Request;
@@ -48,7 +48,7 @@ pub(crate) fn resolve_scope(
 
 /// Returns whether `path` is a volume directory, as opposed to a path in a mount.
 pub(crate) fn is_volume_directory(path: &Path) -> bool {
-    matches!(Target::try_of_path(path), Ok(None)) && Identity::exists(path)
+    matches!(mount_containing(path), Ok(None)) && Identity::exists(path)
 }
 
 /// Resolves a path to its volume and its place there. A volume directory stands for the root.

@@ -129,7 +129,7 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()>
             printable(&test.answer),
         ]);
     }
-    let config = target.volume().join("cairn.toml");
+    let config = crate::types::named_path(target.volume()).join("cairn.toml");
     if hooks.is_empty() {
         output.printed_json(&response);
         output.note(&format!("no hooks are configured; add [[hooks]] to {}", config.display()));

@@ -1,4 +1,5 @@
 //! `cairn cluster`: shows the nodes of a cluster, hands over its leadership and removes nodes.
+//! `certs` has a module of its own.
 
 use clap::Subcommand;
 
@@ -16,6 +17,11 @@ use crate::types::printable;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {
+    /// Write each machine's certificates, etcd settings and mount command.
+    ///
+    /// Only the holders of these files can then reach etcd, and with it the cluster. Run it again
+    /// with a new host to add a machine, or with --renew before the certificates expire.
+    Certs(super::certs::Certs),
     /// Show the role, health, lag and epoch of each node.
     #[command(
         after_help = "Examples:\n  cairn cluster status /srv/data\n  cairn cluster status /srv/data --check     (for monitoring)"
@@ -68,6 +74,7 @@ fn open(target: MountOrVolume) -> Result<Target> {
 
 pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
     match verb {
+        ClusterVerb::Certs(request) => super::certs::certs(&request, output),
         ClusterVerb::Status { target, check } => {
             let status = open(target)?.call(&GetCluster {}, output)?.ok_or_else(|| {
                 usage(
@@ -160,7 +167,8 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
         .nodes
         .iter()
         .flat_map(|node| node.remarks().map(|remark| printable(&format!("{}: {remark}", node.id))));
-    let problems: Vec<String> = problems.collect();
+    let warnings = status.warnings.iter().map(|warning| format!("warning: {}", printable(warning)));
+    let problems: Vec<String> = problems.chain(warnings).collect();
     lines.extend((!problems.is_empty()).then(String::new));
     lines.extend(problems);
     lines

@@ -1,11 +1,26 @@
-//! `cairn config confirm`: enables the schedules, hooks and tokens that a recovery has disabled.
+//! `cairn config confirm`: enables what a recovery has disabled, and what other nodes have sent
+//! through an open etcd.
+
+use serde::Serialize;
 
 use crate::cli::client::Target;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
-use crate::protocol::operations::settings::ConfirmSettings;
-use crate::types::error::{Result, failed};
+use crate::cli::owner::has_lost_terminal;
+use crate::protocol::operations::backend::migration::ReplaceBackend;
+use crate::protocol::operations::settings::{BackendChange, ConfirmSettings};
+use crate::types::error::{Result, failed, usage};
 use crate::types::printable;
 use crate::volume::settings::protections::Protections;
+use crate::volume::settings::unconfirmed::Unconfirmed;
+
+/// The output of `cairn config confirm --dry-run`.
+#[derive(Serialize)]
+struct Waiting {
+    #[serde(flatten)]
+    protections: Protections,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    backend_changes: Vec<BackendChange>,
+}
 
 const NOTHING: &str = "Nothing is disabled.";
 
@@ -18,24 +33,64 @@ fn to_set_up(omitted: &[String]) -> Vec<String> {
 }
 
 pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
-    let disabled = Protections::disabled(target.volume())?;
-    let mut lines = [disabled.details(), to_set_up(&disabled.omitted)].concat();
-    lines.extend(disabled.is_empty().then(|| NOTHING.to_owned()));
-    output.lines(&disabled, &lines);
+    let mut protections = Protections::disabled(target.volume())?;
+    let received = Unconfirmed::load(target.volume())?;
+    let mut lines =
+        [protections.details(), received.details(), to_set_up(&protections.omitted)].concat();
+    if lines.is_empty() {
+        lines.push(NOTHING.to_owned());
+    }
+
+    protections.append(received.protections());
+    output.lines(&Waiting { protections, backend_changes: received.backend_changes }, &lines);
     Ok(())
 }
 
+/// Shows everything and asks. Returns the digest of what other nodes have sent.
+fn review(target: &Target) -> Result<String> {
+    let received = Unconfirmed::load(target.volume())?;
+    let details = [Protections::disabled(target.volume())?.details(), received.details()].concat();
+    if details.is_empty() {
+        return Ok(received.digest());
+    }
+
+    details.iter().for_each(print_stderr);
+    if has_lost_terminal() {
+        return Err(usage("nothing was enabled\nhint: confirm these as the volume's owner"));
+    }
+    if !ask("Enable all of these?").map_err(failed)? {
+        return Err(failed("nothing was enabled"));
+    }
+    Ok(received.digest())
+}
+
+fn make_change(target: &Target, change: BackendChange, output: &Output) -> Result<()> {
+    match change {
+        BackendChange::Add(request) => target.call(&request, output).map(drop),
+        BackendChange::Set(request) => target.call(&request, output).map(drop),
+        BackendChange::Replace(request) => {
+            target.call(&ReplaceBackend { wait: false, ..request }, output).map(drop)
+        }
+    }
+}
+
 pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result<()> {
-    if !discard && is_interactive() {
-        let details = Protections::disabled(target.volume())?.details();
-        if !details.is_empty() {
-            details.iter().for_each(print_stderr);
-            if !ask("Enable all of these?").map_err(failed)? {
-                return Err(failed("nothing was enabled"));
+    let asks = !discard && (is_interactive() || has_lost_terminal());
+    let reviewed = asks.then(|| review(target)).transpose()?;
+    let mut done = target.call(&ConfirmSettings { discard, reviewed }, output)?;
+
+    let mut outcome = Ok(());
+    for change in std::mem::take(&mut done.backend_changes) {
+        let name = Unconfirmed::describe(&change);
+        match make_change(target, change, output) {
+            Ok(()) => done.enabled.push(name),
+            Err(error) => {
+                done.not_restored.push(format!("{name} ({})", error.one_line()));
+                outcome = Err(failed("a backend could not be changed"));
             }
         }
     }
-    let done = target.call(&ConfirmSettings { discard }, output)?;
+
     let mut lines = [
         labelled("Enabled", &done.enabled),
         labelled("Discarded", &done.discarded),
@@ -46,5 +101,5 @@ pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result
         lines.push(NOTHING.to_owned());
     }
     output.lines(&done, &lines);
-    Ok(())
+    outcome
 }

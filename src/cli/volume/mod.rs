@@ -1,5 +1,6 @@
 //! Subcommands that create, configure, check and recover a volume.
 
+mod certs;
 pub(super) mod checkpoint;
 pub(super) mod cluster;
 mod confirm;

@@ -22,6 +22,7 @@ use crate::types::{
     BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
 };
 use crate::volume::RecoverOptions;
+use crate::volume::owner::own_new_volume;
 use crate::volume::recovery::whole::{Wanted, WholeState};
 use crate::volume::recovery::{Recovery, existing_volumes};
 use crate::volume::startup::Intent;
@@ -88,8 +89,8 @@ fn options_of(request: &Recover) -> Result<RecoverOptions> {
 }
 
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
-    let dir = volume_dir(request.volume.as_ref())?;
     let options = options_of(request)?;
+    let dir = own_new_volume(&volume_dir(request.volume.as_ref())?)?;
     let wanted = if request.whole { Wanted::Whole } else { Wanted::Newest };
 
     let progress = output.progress();
@@ -109,7 +110,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovery.files.saturating_sub(unreadable.files + recovery.removed_files);
-    let display_dir = dir.display().to_string();
+    let display_dir = crate::types::named_path(&dir).display().to_string();
     let whole = recovery.wholeness.whole.as_ref().filter(|_| request.whole);
     let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
     let restored = at.map(|at| go_back(&dir, at, output)).transpose()?;

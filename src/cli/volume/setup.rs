@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::args::path::expand_home;
-use crate::cli::client::Target;
+use crate::cli::client::{Target, mount_containing};
 use crate::cli::output::{Output, shell_word, shown};
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
@@ -18,8 +18,9 @@ use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, Policy};
 use crate::types::error::{Result, failed, usage};
-use crate::types::{VolumeId, counted, printable, readable_url};
+use crate::types::{VolumeId, counted, named_path, printable, readable_url};
 use crate::volume::identity::{Identity, default_volume};
+use crate::volume::owner::own_new_volume;
 use crate::volume::workers::hooks::hook_name;
 use crate::volume::{CreateOptions, Volume};
 
@@ -72,9 +73,11 @@ pub(crate) enum ConfigVerb {
         #[arg(required = true, value_name = "SECTION.KEY=VALUE")]
         values: Vec<String>,
     },
-    /// Enable the schedules, hooks and tokens that a recovery has disabled.
+    /// Enable the schedules, hooks and tokens that wait after a recovery or in an open cluster.
     ///
-    /// Anyone who could write to a backend may have changed them. At a terminal, they are shown first.
+    /// Anyone who could write to a backend, or reach etcd, may have made them. That also goes for a
+    /// backend with new credentials that another node has asked for. At a terminal, they are shown
+    /// first.
     #[command(
         after_help = "Examples:\n  cairn config confirm --dry-run\n  cairn config confirm ~/data"
     )]
@@ -94,8 +97,8 @@ pub(crate) enum ConfigVerb {
 /// consulted, because a command that creates or mounts a volume cannot mean a mounted one.
 pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf> {
     let named = expand_home(volume.cloned().unwrap_or_else(default_volume)).map_err(usage)?;
-    match Target::try_of_path(&named)? {
-        Some((mounted, inner)) if inner.is_empty() => Ok(mounted.volume().to_owned()),
+    match mount_containing(&named)? {
+        Some((mounted, inner)) if inner.is_empty() => Ok(mounted),
         _ => std::path::absolute(named).map_err(failed),
     }
 }
@@ -112,9 +115,9 @@ pub(crate) fn create_options(
 }
 
 pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
-    let dir = volume_dir(request.volume.as_ref())?;
     let local = request.local.change();
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
+    let dir = own_new_volume(&volume_dir(request.volume.as_ref())?)?;
     if !Identity::exists(&dir) {
         super::recover::warn_of_existing(&dir, &request.backends, false)?;
         crate::cli::key::plaintext::warn_of_plaintext(&dir, &request.backends)?;
@@ -127,7 +130,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     }
     let created = CreatedVolume {
         volume: identity.id,
-        dir: dir.display().to_string(),
+        dir: named_path(&dir).display().to_string(),
         profile: identity.profile,
     };
     let ids: Vec<&str> = config.backends.iter().map(|backend| backend.id.as_str()).collect();
@@ -201,7 +204,7 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
 
 fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let dir = Target::of_volume(volume)?.volume().to_owned();
-    let path = Config::path(&dir).display().to_string();
+    let path = Config::path(&named_path(&dir)).display().to_string();
     output.text(&ConfigPath { path }, "path");
     Ok(())
 }

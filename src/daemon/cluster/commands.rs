@@ -58,6 +58,7 @@ impl Node {
         }
         ClusterStatus {
             stores,
+            warnings: self.warnings(),
             name: self.options.url.name.clone(),
             node: self.id.clone(),
             leader,

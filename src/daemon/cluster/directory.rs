@@ -172,6 +172,11 @@ impl Directory {
         Ok(Self { etcd: Etcd::new(url)?, folder: format!("/cairn/{}/", url.name) })
     }
 
+    /// Returns the body of a read that needs access to the cluster's keys.
+    pub fn probe_request(&self) -> serde_json::Value {
+        Etcd::count_request(&self.folder)
+    }
+
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.folder)
     }

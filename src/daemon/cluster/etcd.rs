@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cid::multibase::Base;
 use serde_json::{Value, json};
+use url::Url;
 
 use super::etcd_members::{EtcdError, Members, Reply};
 use super::url::ClusterUrl;
@@ -15,6 +16,12 @@ pub(super) struct Entry {
     /// The revision of its last change.
     pub revision: i64,
     pub lease: i64,
+}
+
+/// The addresses that the members of etcd advertise.
+pub(super) struct Ports {
+    pub clients: Vec<Url>,
+    pub peers: Vec<Url>,
 }
 
 /// A change in a transaction.
@@ -81,10 +88,24 @@ impl Etcd {
 
     /// Learns the addresses of the members that the cluster's URL does not name.
     pub async fn discover_members(&self) -> Result<(), EtcdError> {
-        let reply = self.call("cluster/member/list", json!({})).await?;
-        let urls = items(&reply["members"]).flat_map(|member| items(&member["clientURLs"]));
-        self.members.set_advertised(urls.filter_map(|url| url.as_str()?.parse().ok()));
+        self.members.set_advertised(self.ports().await?.clients.into_iter());
         Ok(())
+    }
+
+    pub async fn ports(&self) -> Result<Ports, EtcdError> {
+        let reply = self.call("cluster/member/list", json!({})).await?;
+        let urls = |key: &str| {
+            let all = items(&reply["members"]).flat_map(|member| items(&member[key]));
+            all.filter_map(|url| url.as_str()?.parse().ok()).collect()
+        };
+        Ok(Ports { clients: urls("clientURLs"), peers: urls("peerURLs") })
+    }
+
+    /// Returns the body of a request that only counts the keys below `folder`.
+    pub fn count_request(folder: &str) -> Value {
+        let mut request = range(folder);
+        request["count_only"] = true.into();
+        request
     }
 
     /// Returns the current revision, and the keys below `folder` relative to it. Linearizable.

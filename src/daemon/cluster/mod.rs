@@ -12,6 +12,7 @@ mod directory;
 pub(super) mod elector;
 mod etcd;
 mod etcd_members;
+mod exposure;
 pub(super) mod forward;
 pub(crate) mod join;
 mod keys;

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::directory::{Directory, Member, View};
 use super::etcd_members::EtcdError;
+use super::exposure::Exposure;
 use super::peer::client::Peer;
 use super::store_access::StoreAccess;
 use super::url::{ClusterUrl, check_name};
@@ -74,6 +75,7 @@ pub(crate) struct Node {
     pub(super) bridge: Bridge,
     pub(super) directory: Directory,
     pub(super) access: StoreAccess,
+    pub(super) exposure: Exposure,
     /// This node's own peer server, once it listens.
     own: OnceLock<Arc<Peer>>,
     peers: Mutex<BTreeMap<String, Arc<Peer>>>,
@@ -91,10 +93,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(options: ClusterOptions, volume: VolumeId) -> Result<Self> {
+    pub(super) fn new(options: ClusterOptions, volume: &Volume) -> Result<Self> {
         Ok(Self {
             id: options.node_name()?,
-            volume,
+            volume: volume.identity.id,
+            exposure: Exposure::new(&options.url, &volume.dir),
             bridge: Bridge::start(2).map_err(failed)?,
             directory: Directory::new(&options.url).map_err(usage)?,
             access: StoreAccess::new()?,
@@ -243,6 +246,11 @@ impl Node {
         }
         let problem = "The cluster has no leader, so no node accepts writes";
         self.view().leader.is_none().then(|| problem.to_owned())
+    }
+
+    /// Returns the warnings about an open etcd and about certificates that expire.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.exposure.warnings()
     }
 
     pub(crate) fn has_left(&self) -> bool {

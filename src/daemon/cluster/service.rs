@@ -109,6 +109,11 @@ fn register_after_namesake(node: &Node, address: SocketAddr) -> Result<()> {
     }
 }
 
+fn probe_etcd(elector: &Elector) -> Result<()> {
+    let node = &elector.node;
+    node.bridge.block_on(node.exposure.refresh(&node.directory))
+}
+
 impl ClusterService {
     /// Joins the cluster. If etcd is unreachable, the node joins once it is back.
     pub fn join(
@@ -118,7 +123,7 @@ impl ClusterService {
         active: &Arc<ActiveVfs>,
     ) -> Result<Self> {
         let volume = state.volume()?;
-        let node = Arc::new(Node::new(options.clone(), volume.identity.id)?);
+        let node = Arc::new(Node::new(options.clone(), &volume)?);
         let mount = options.forwards.then(|| MountLink::new(&node, active)).transpose()?;
         let weak = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
         let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak));
@@ -160,9 +165,24 @@ impl ClusterService {
         volume.registry.voting.learn(node.view().in_sync.as_ref());
         volume.registry.set_peers(Workers::new(&node));
         node.keep_lease();
+        // Without a lease, etcd is unreachable, and a periodic task does this later.
+        if node.valid_lease().is_some()
+            && let Err(error) = probe_etcd(&service.elector)
+        {
+            tracing::warn!(%error, "cannot find out whether etcd is open; retrying");
+        }
         volume.open_node_stores();
         state.node.get_or_init(|| node);
         Ok(service)
+    }
+
+    /// Returns whether strangers can create files here, because etcd is open.
+    pub fn admits_strangers(&self) -> bool {
+        self.elector.node.exposure.admits_strangers()
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        self.elector.node.warnings()
     }
 
     pub fn forwarding(&self) -> Option<Arc<ForwardingVfs>> {
@@ -212,6 +232,7 @@ impl ClusterService {
             tracing::warn!(%error, "cannot load the settings of the cluster; retrying");
         }
         self.repeat("cairn-settings", Elector::fetch_settings)?;
+        self.repeat("cairn-exposure", probe_etcd)?;
         self.repeat("cairn-leftovers", Elector::expire_leftovers)?;
         self.repeat("cairn-keys", Elector::fetch_keys)?;
         self.repeat("cairn-successors", |elector| {

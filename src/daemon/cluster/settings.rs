@@ -1,7 +1,7 @@
 //! Exchanges the shared settings and the history of the schedules between masters and workers.
 //!
 //! A node announces a change before its command returns, and one that has missed that finds it by
-//! polling. Leechers keep their own settings.
+//! polling. Leechers keep their own settings. While etcd is open, some changes wait for the owner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +18,14 @@ use super::peer::messages::PeerRequest;
 use crate::admin::settings::change;
 use crate::config::Settings;
 use crate::daemon::state::DaemonState;
+use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::cid;
 use crate::types::error::{Error, Result, failed};
-use crate::volume::Volume;
 use crate::volume::schedule_log::ScheduleRecord;
 use crate::volume::settings::shared::{Registers, SharedSettings};
+use crate::volume::settings::unconfirmed::Unconfirmed;
+use crate::volume::{Volume, record_event};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Covers a fetch from a node that hangs, and the writes of the files.
@@ -39,8 +41,6 @@ pub(super) struct Offer {
 
 #[derive(Default)]
 pub(super) struct SettingsExchange {
-    /// Held while the files are read or written.
-    files: Mutex<()>,
     /// The digest of each running node's last offer.
     merged: Mutex<BTreeMap<String, String>>,
     problem: Mutex<Option<String>>,
@@ -54,12 +54,16 @@ impl SettingsExchange {
 
     /// Records this node's changes, and applies those in `offers`.
     fn update(&self, node: &Node, volume: &Volume, offers: &[Offer]) -> Result<Registers> {
-        let _alone = self.files.lock();
+        let _alone = SharedSettings::lock();
         let dir = &volume.dir;
         let before = SharedSettings::load(dir)?;
         let mut shared = before.clone();
         shared.scan(dir, &node.id, node.options.role == ClusterRole::Master, volume.clock.now())?;
-        offers.iter().for_each(|offer| shared.merge(offer.registers.clone()));
+        let registers = offers.iter().map(|offer| offer.registers.clone());
+        let held = Unconfirmed::merge(dir, &mut shared, registers, node.exposure.trusts_members())?;
+        for name in held.names() {
+            record_event(volume, EventKind::SettingChanged, &name, Unconfirmed::EVENT);
+        }
         let applied = shared
             .apply(dir, &|key, text| change(volume, &[(key.to_owned(), text)].into()).map(drop));
         self.note(applied.as_ref().err());
@@ -104,7 +108,8 @@ impl SettingsExchange {
         if !takes_part(node) {
             return Ok(());
         }
-        let peers = node.candidates();
+        // Whether an offer is held is decided once, so etcd must have been examined.
+        let peers = if node.exposure.is_known() { node.candidates() } else { Vec::new() };
         let mut merged = self.merged.lock().clone();
         merged.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         let fetch = async |peer: &Arc<Peer>| {

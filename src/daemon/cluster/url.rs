@@ -38,7 +38,7 @@ pub(crate) struct ClusterUrl {
 }
 
 /// Checks the name of a cluster or a node, which is part of etcd keys.
-pub(super) fn check_name(what: &str, name: &str) -> Result<String> {
+pub(crate) fn check_name(what: &str, name: &str) -> Result<String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(name.to_owned());

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::backend::membership::{AddBackend, SetBackend};
+use super::backend::migration::ReplaceBackend;
 use crate::protocol::request::{Request, request};
 use crate::replication::Policy;
 
@@ -34,11 +36,24 @@ impl Request for SetSettings {
     }
 }
 
-/// Enables or discards the schedules, hooks and tokens that a recovery has disabled.
+/// Enables or discards the schedules, hooks and tokens that a recovery has disabled, or that another
+/// node has sent through an open etcd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ConfirmSettings {
     pub discard: bool,
+    /// The digest of what the owner has reviewed. If more has arrived since, nothing is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reviewed: Option<String>,
+}
+
+/// A request of another node that names a source of credentials.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum BackendChange {
+    Add(AddBackend),
+    Set(SetBackend),
+    Replace(ReplaceBackend),
 }
 
 request!(ConfirmSettings, "confirm_settings", ConfirmedSettings, read_only);
@@ -49,6 +64,9 @@ pub(crate) struct ConfirmedSettings {
     pub discarded: Vec<String>,
     /// Those that must be set up again, with the reason.
     pub not_restored: Vec<String>,
+    /// The confirmed changes of backends, which the client sends as its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backend_changes: Vec<BackendChange>,
 }
 
 /// The volume's policy and its runtime settings.

@@ -1,15 +1,19 @@
-//! Operating system resources: file descriptor limits, the heap, disks and mounts, users and atomic
-//! file replacement.
+//! Operating system resources: file descriptor limits, the heap, disks and mounts, users, open
+//! directories, file attributes and atomic file replacement.
 
 pub(super) mod atomic_replace;
+pub(super) mod attributes;
 pub(super) mod descriptors;
 pub(super) mod direct_io;
+pub(super) mod directory;
 pub(super) mod disk_space;
+pub(super) mod encryption;
 pub(super) mod heap;
 pub(super) mod lease;
 pub(super) mod medium;
 pub(super) mod missing;
 pub(super) mod mounts;
 pub(super) mod open_files;
+pub(super) mod program;
 pub(super) mod space_reserve;
 pub(super) mod user;

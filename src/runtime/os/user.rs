@@ -1,11 +1,15 @@
-//! Cached lookup of a local user and their groups.
+//! Cached lookup of a local user and their groups, and the base directories of this process's user.
 
 use std::collections::HashMap;
 use std::ffi::CString;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::unistd::{Gid, Uid, User as Entry, getgrouplist};
+use nix::unistd::{Gid, Uid, User as Entry, geteuid, getgrouplist};
 use parking_lot::Mutex;
 
 use crate::types::error::{Result, usage};
@@ -53,14 +57,38 @@ impl User {
             (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(of_machine)?,
             (found, _) => found,
         };
-        let entry =
-            entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?;
-        let called = CString::new(entry.name).map_err(usage)?;
-        let all = getgrouplist(&called, entry.gid).map_err(of_machine)?;
+        Self::of(entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?)
+    }
+
+    /// Returns the user with this id, if the user database has one. The result is not cached.
+    pub(crate) fn with_id(uid: u32) -> Result<Option<Self>> {
+        Entry::from_uid(Uid::from_raw(uid)).map_err(usage)?.map(Self::of).transpose()
+    }
+
+    fn of(entry: Entry) -> Result<Self> {
+        let called = CString::new(entry.name.as_str()).map_err(usage)?;
+        let all = getgrouplist(&called, entry.gid);
+        let all = all.map_err(|error| usage(format!("user `{}`: {error}", entry.name)))?;
         let others = all.into_iter().filter(|gid| *gid != entry.gid);
         let groups = std::iter::once(entry.gid).chain(others).map(Gid::as_raw).collect();
         Ok(Self { uid: entry.uid.as_raw(), groups })
     }
+}
+
+/// Returns the directory that an environment variable names, unless it is another user's, as after
+/// `sudo -E`.
+fn own_directory(variable: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(std::env::var_os(variable)?);
+    let existing = path.ancestors().find_map(|path| fs::metadata(path).ok())?;
+    (path.is_absolute() && existing.uid() == geteuid().as_raw()).then_some(path)
+}
+
+/// Returns the XDG base directory that `variable` names, or else `in_home`. System services and
+/// mount helpers run without `HOME`.
+pub(crate) fn base_directory(variable: &str, in_home: &str) -> io::Result<PathBuf> {
+    let home = || own_directory("HOME").or_else(|| Some(Entry::from_uid(geteuid()).ok()??.dir));
+    let found = own_directory(variable).or_else(|| Some(home()?.join(in_home)));
+    found.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "this user has no home directory"))
 }
 
 #[cfg(test)]

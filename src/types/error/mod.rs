@@ -77,7 +77,7 @@ pub struct Error {
 impl Error {
     /// Creates an error from its text, in which other error types put their hint on a last line.
     pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
-        let text = text.into();
+        let text = super::pinned::with_named_paths(text.into());
         let (message, hint) = text
             .split_once(HINT)
             .map_or((&*text, None), |(one, hint)| (one, Some(hint.to_owned())));

@@ -14,7 +14,7 @@ use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::LocalStore;
 use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Timestamp};
+use crate::types::{FileKind, Ino, Timestamp, acl};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::budget::DirtyBudget;
@@ -358,6 +358,27 @@ impl Attributes {
         self.inodes.reload(&[ino])
     }
 
+    /// Takes from a directory the permissions that `old` lacks, so that nobody gains access while it
+    /// is being restored. Returns whether it had any.
+    pub fn restrict_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
+        let present = self.inodes.record(ino)?;
+        let has_acl = self.tree.list_xattrs(ino)?.iter().any(|name| name == acl::ACCESS);
+        let list = has_acl.then(|| self.tree.get_xattr(ino, acl::ACCESS)).transpose()?;
+        let saved = old.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, list)| list);
+        let has_same_users =
+            (present.uid, present.gid) == (old.inode.uid, old.inode.gid) && list.as_ref() == saved;
+
+        let removed = 0o077 & if has_same_users { !old.inode.mode } else { u32::MAX };
+        if present.mode & removed == 0 {
+            return Ok(false);
+        }
+        self.access.refuse_read_only(&[ino])?;
+        let mode =
+            SetAttributes { mode: Some(present.mode & !removed), ..SetAttributes::default() };
+        self.inode_editor.set_attributes(ino, &mode)?;
+        self.inodes.invalidate_attributes(ino).map(|()| true)
+    }
+
     /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of
     /// `old`, but not its flags, which would keep its entries from being restored.
     pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
@@ -366,6 +387,14 @@ impl Attributes {
         if self.inodes.record(ino)?.policy != old.inode.policy {
             self.policies.set_policy_at(ino, &old.inode.policy)?;
         }
+        self.restrict_to(ino, old)?;
+        let owner = SetAttributes {
+            uid: Some(old.inode.uid),
+            gid: Some(old.inode.gid),
+            ..SetAttributes::default()
+        };
+        self.inode_editor.set_attributes(ino, &owner)?;
+
         let now = self.clock.now();
         for name in self.tree.list_xattrs(ino)? {
             if old.xattrs.iter().all(|(kept, _)| *kept != name) {
@@ -377,8 +406,6 @@ impl Attributes {
         }
         let attributes = SetAttributes {
             mode: Some(old.inode.mode),
-            uid: Some(old.inode.uid),
-            gid: Some(old.inode.gid),
             mtime: Some(old.inode.mtime),
             ctime: Some(now),
             ..SetAttributes::default()

@@ -16,7 +16,7 @@ use crate::metadata::{
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name};
+use crate::types::{FileKind, Ino, Name, acl};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::inodes::Inodes;
@@ -62,8 +62,12 @@ impl Making {
     ) -> Result<Ino> {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
-        let created = grafts.entries.create(parent, name, node)?;
-        let filled = grafts.fill_graft(&created, node, xattrs, content);
+        // Until it has its ACL and its group, the mode would let in the wrong users. The ACL
+        // brings the rest of the mode.
+        let has_acl = xattrs.iter().any(|(key, _)| key == acl::ACCESS);
+        let mode = if has_acl || times.mode.is_some() { node.mode & !0o077 } else { node.mode };
+        let created = grafts.entries.create(parent, name, &NewNode { mode, ..node.clone() })?;
+        let filled = grafts.fill_graft(&created, node, times.gid, xattrs, content);
         if let Err(error) = filled {
             let removed = match node.kind {
                 FileKind::Directory => grafts.entries.rmdir(parent, name, node.now)?,
@@ -136,24 +140,35 @@ impl Making {
     }
 
     /// Copies the owner, mode and extended attributes of `old` to the new inode that will replace
-    /// it.
+    /// it. As after a write by an ordinary user, the new content does not run with its rights.
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
     pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<()> {
-        let (grafts, (old, row)) = (&self.grafts, old);
+        let grafts = &self.grafts;
+        let (old, row) = old;
         let now = grafts.clock.now();
-        for name in grafts.tree.list_xattrs(old)? {
-            let value = grafts.tree.get_xattr(old, &name)?;
-            grafts.xattr_editor.set_xattr(new, &name, &value, (false, false), now)?;
-        }
-        let like = SetAttributes {
-            mode: Some(row.mode),
+        let with_mode = |mode| SetAttributes {
+            mode: Some(mode),
             uid: Some(row.uid),
             gid: Some(row.gid),
             ..SetAttributes::default()
         };
-        grafts.inode_editor.set_attributes(new, &like)?;
+
+        grafts.inode_editor.set_attributes(new, &with_mode(row.mode & 0o700))?;
+        let mut names = grafts.tree.list_xattrs(old)?;
+        // The new inode may have inherited an ACL that the old one lacks.
+        if !names.iter().any(|name| name == acl::ACCESS)
+            && grafts.tree.list_xattrs(new)?.iter().any(|name| name == acl::ACCESS)
+        {
+            grafts.xattr_editor.remove_xattr(new, acl::ACCESS, now)?;
+        }
+        names.retain(|name| name != acl::CAPABILITIES.as_bytes());
+        for name in names {
+            let value = grafts.tree.get_xattr(old, &name)?;
+            grafts.xattr_editor.set_xattr(new, &name, &value, (false, false), now)?;
+        }
+        grafts.inode_editor.set_attributes(new, &with_mode(row.mode & !acl::SETUID_AND_SETGID))?;
         grafts.inodes.reload(&[new])
     }
 }
@@ -196,9 +211,15 @@ impl Grafts {
         &self,
         created: &Created,
         node: &NewNode,
+        group: Option<u32>,
         xattrs: &[(Vec<u8>, Vec<u8>)],
         content: Option<GraftContent>,
     ) -> Result<()> {
+        // A setgid directory has given it another group.
+        if group.is_some_and(|gid| gid != created.inode.gid) {
+            let group = SetAttributes { gid: group, ..SetAttributes::default() };
+            self.inode_editor.set_attributes(created.ino, &group)?;
+        }
         for (key, value) in xattrs {
             self.xattr_editor.set_xattr(created.ino, key, value, (false, false), node.now)?;
         }

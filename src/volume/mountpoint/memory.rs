@@ -1,31 +1,22 @@
 //! Remembers the volume of each mountpoint, as symbolic links in the user's state directory.
 //!
 //! A mark on the mountpoint itself would let its owner choose the volume, and with it the hooks,
-//! that root runs.
+//! that root runs. A file beside each link has the volume's id, which shows if another volume has
+//! taken its path.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use nix::unistd::{User, geteuid};
+use crate::runtime::{base_directory, if_exists, replace_file};
+use crate::types::error::{Error, Result, failed, usage};
+use crate::types::{Suggestion, named_path, printable};
+use crate::volume::identity::Identity;
+use crate::volume::owner::{Ownership, ownership, user_name};
 
-/// Returns the directory that an environment variable names, unless it is another user's, as after
-/// `sudo -E`.
-fn own_directory(variable: &str) -> Option<PathBuf> {
-    let path = PathBuf::from(std::env::var_os(variable)?);
-    let existing = path.ancestors().find_map(|path| fs::metadata(path).ok())?;
-    (path.is_absolute() && existing.uid() == geteuid().as_raw()).then_some(path)
-}
-
-/// Returns the XDG base directory that `variable` names, or else `in_home`. System services and
-/// mount helpers run without `HOME`.
-pub(crate) fn base_directory(variable: &str, in_home: &str) -> io::Result<PathBuf> {
-    let home = || own_directory("HOME").or_else(|| Some(User::from_uid(geteuid()).ok()??.dir));
-    let found = own_directory(variable).or_else(|| Some(home()?.join(in_home)));
-    found.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "this user has no home directory"))
-}
+const ID_EXTENSION: &str = "id";
 
 pub(crate) fn state_directory() -> io::Result<PathBuf> {
     base_directory("XDG_STATE_HOME", ".local/state")
@@ -40,25 +31,78 @@ fn link_of(mountpoint: &Path) -> io::Result<PathBuf> {
     Ok(links()?.join(&digest.to_hex()[..32]))
 }
 
+/// Returns `None` if the mountpoint was remembered without an id, as by release 95125673.
+fn remembered_id(mountpoint: &Path) -> io::Result<Option<String>> {
+    if_exists(fs::read_to_string(link_of(mountpoint)?.with_extension(ID_EXTENSION)))
+}
+
 /// Returns the directory of the volume that this user last mounted at `mountpoint`.
 pub(crate) fn remembered(mountpoint: &Path) -> Option<PathBuf> {
     link_of(mountpoint).and_then(fs::read_link).ok()
 }
 
+fn replaced(mountpoint: &Path, volume: &Path, change: &str) -> Error {
+    usage(format!(
+        "{} is not the volume that {} remembers: {change}\nhint: if the earlier one was renamed, \
+         move it back; if you trust this one, run {} once",
+        printable(&volume.to_string_lossy()),
+        printable(&mountpoint.to_string_lossy()),
+        Suggestion::cairn("mount").path(mountpoint).on(volume)
+    ))
+}
+
+/// Returns the path by which to use the remembered `volume`. Fails if it is another user's now.
+pub(crate) fn with_same_owner(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
+    match ownership(volume)? {
+        Ownership::Own(path) => Ok(path),
+        Ownership::Other(owner) => {
+            Err(replaced(mountpoint, volume, &format!("it belongs to {}", user_name(owner))))
+        }
+    }
+}
+
+/// Like [`with_same_owner`], and also fails if the volume has another id now.
+pub(crate) fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
+    let path = with_same_owner(mountpoint, volume)?;
+    let id = Identity::load(&path)?.id.to_string();
+    match remembered_id(mountpoint).map_err(failed)? {
+        Some(known) if known != id => {
+            Err(replaced(mountpoint, volume, &format!("its id is {id}, not {}", printable(&known))))
+        }
+        _ => Ok(path),
+    }
+}
+
+/// The volume need not exist yet.
 pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
-    if remembered(mountpoint).is_some_and(|known| known == volume) {
+    let id = Identity::load(volume).ok().map(|identity| identity.id.to_string());
+    let volume = named_path(volume);
+    if remembered(mountpoint).as_ref() == Some(&volume) && remembered_id(mountpoint)? == id {
         return Ok(());
     }
+
     let links = links()?;
-    fs::create_dir_all(&links)?;
-    let link = tempfile::Builder::new().make_in(&links, |path| symlink(volume, path))?;
-    link.persist(link_of(mountpoint)?).map_err(|failed| failed.error)?;
-    File::open(links)?.sync_all()
+    let link = link_of(mountpoint)?;
+    let named = |error: io::Error| {
+        io::Error::new(error.kind(), format!("{}: {error}", printable(&links.to_string_lossy())))
+    };
+    fs::create_dir_all(&links).map_err(named)?;
+    // After a crash, a link without an id still works, and one with another volume's would not.
+    if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
+    let new = tempfile::Builder::new().make_in(&links, |path| symlink(&volume, path))?;
+    new.persist(&link).map_err(|failed| failed.error)?;
+
+    match id {
+        Some(id) => replace_file(&link.with_extension(ID_EXTENSION), id.as_bytes(), 0o644),
+        None => File::open(links)?.sync_all(),
+    }
 }
 
 pub(crate) fn forget(mountpoint: &Path) -> io::Result<()> {
-    match remembered(mountpoint) {
-        Some(_) => fs::remove_file(link_of(mountpoint)?),
-        None => Ok(()),
+    if remembered(mountpoint).is_none() {
+        return Ok(());
     }
+    let link = link_of(mountpoint)?;
+    if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
+    fs::remove_file(link)
 }

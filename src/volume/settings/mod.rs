@@ -5,6 +5,7 @@ pub(crate) mod protections;
 pub(super) mod saved;
 pub(crate) mod shared;
 pub(crate) mod tokens;
+pub(crate) mod unconfirmed;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -91,7 +91,7 @@ impl Protections {
         self.schedules.len() + self.hooks.len() + self.tokens.len()
     }
 
-    pub(super) fn append(&mut self, mut other: Self) {
+    pub fn append(&mut self, mut other: Self) {
         self.schedules.append(&mut other.schedules);
         self.hooks.append(&mut other.hooks);
         self.tokens.append(&mut other.tokens);
@@ -129,19 +129,24 @@ impl Protections {
         schedules.chain(hooks).chain(self.tokens.iter().map(|token| line("token", token))).collect()
     }
 
+    /// Returns the number of each kind that there is, in words.
+    pub(super) fn counts(&self) -> Vec<String> {
+        let counts = [
+            (self.schedules.len(), "schedule", "schedules"),
+            (self.hooks.len(), "hook", "hooks"),
+            (self.tokens.len(), "token", "tokens"),
+        ];
+        let counts = counts.iter().filter(|(count, ..)| *count > 0);
+        counts.map(|(n, one, many)| counted(*n as u64, one, many)).collect()
+    }
+
     /// Returns the status's warning about disabled ones, if there are any.
     pub fn warning(dir: &Path) -> Option<String> {
         let disabled = match Self::disabled(dir) {
             Ok(disabled) => disabled,
             Err(failure) => return Some(failure.to_string()),
         };
-        let counts = [
-            (disabled.schedules.len(), "schedule", "schedules"),
-            (disabled.hooks.len(), "hook", "hooks"),
-            (disabled.tokens.len(), "token", "tokens"),
-        ];
-        let counts = counts.iter().filter(|(count, ..)| *count > 0);
-        let counts: Vec<_> = counts.map(|(n, one, many)| counted(*n as u64, one, many)).collect();
+        let counts = disabled.counts();
         let mut parts = Vec::new();
         if !counts.is_empty() {
             parts.push(format!("disabled since the recovery: {}", counts.join(", ")));

@@ -2,8 +2,8 @@
 //! restore them.
 //!
 //! On a backend without encryption, anyone with write access can change them, and anyone with read
-//! access can see them. Backup folders and HTTP settings belong to the machine, so they are listed
-//! but not saved.
+//! access can see them. The settings that only the owner may set belong to the machine, so they are
+//! listed but not saved.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,10 @@ use uuid::Uuid;
 
 use super::protections::Protections;
 use crate::backends::BackendSpec;
-use crate::config::{Config, ConfigError, LEAST_CACHE, LocalChange, LocalRole, Origin, Settings};
+use crate::config::{
+    Config, ConfigError, LEAST_CACHE, LocalChange, LocalRole, MOUNT_FLAGS_KEY, Origin, Settings,
+    is_owner_only,
+};
 use crate::replication::{OwnerRecord, Policy, Registry};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize, printable};
@@ -65,8 +68,8 @@ pub(crate) struct RestoredSettings {
 /// Returns whether a recovery restores `key`. The policy is taken from the manifest instead, and
 /// the local store's role from [`SavedSettings::local_store`].
 fn is_restorable(key: &str) -> bool {
-    !key.starts_with("http.")
-        && !key.starts_with("backup.")
+    // The mount flags only take rights away.
+    (!is_owner_only(key) || key == MOUNT_FLAGS_KEY)
         && !matches!(key, "volume.policy" | "store.role" | "store.cache_bytes")
 }
 
@@ -128,7 +131,7 @@ impl SavedSettings {
             if is_restorable(name) {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 saved.values.insert(name.clone(), text);
-            } else if matches!(section, "http" | "backup") {
+            } else if is_owner_only(name) {
                 saved.omitted.push(format!("setting {name}"));
             }
         }

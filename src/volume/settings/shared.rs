@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -32,7 +33,13 @@ pub(crate) struct Register {
     version: u64,
     node: String,
     /// Null after a deletion, and for a setting's default.
-    value: Value,
+    pub(super) value: Value,
+}
+
+impl Register {
+    pub(super) fn supersedes(&self, other: &Self) -> bool {
+        (self.version, &self.node) > (other.version, &other.node)
+    }
 }
 
 /// By `setting/KEY`, `schedule/NAME`, `hook/DIGEST` or `token/DIGEST`.
@@ -134,6 +141,12 @@ fn write_file(dir: &Path, key: &str, value: &Value, set: SetValue<'_>) -> Result
 }
 
 impl SharedSettings {
+    /// Returns the lock to hold while these settings or the unconfirmed ones are changed.
+    pub fn lock() -> MutexGuard<'static, ()> {
+        static FILES: Mutex<()> = Mutex::new(());
+        FILES.lock()
+    }
+
     pub fn load(dir: &Path) -> Result<Self> {
         let stored = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)?;
         let parsed =
@@ -172,13 +185,14 @@ impl SharedSettings {
         Ok(())
     }
 
+    /// Returns whether merging a register would change its value.
+    pub(super) fn would_change(&self, key: &str, new: &Register) -> bool {
+        self.registers.get(key).is_none_or(|own| new.supersedes(own) && new.value != own.value)
+    }
+
     pub fn merge(&mut self, theirs: Registers) {
         for (key, new) in theirs {
-            if self
-                .registers
-                .get(&key)
-                .is_none_or(|own| (own.version, &own.node) < (new.version, &new.node))
-            {
+            if self.registers.get(&key).is_none_or(|own| new.supersedes(own)) {
                 self.registers.insert(key, new);
             }
         }

@@ -222,7 +222,7 @@ impl Hooks {
             clock: Arc::clone(&volume.clock),
             bridge: volume.bridge.clone(),
             volume: volume.identity.id,
-            dir: volume.dir.display().to_string(),
+            dir: crate::types::named_path(&volume.dir).display().to_string(),
             paths: Arc::clone(&volume.paths),
             running: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
             deliveries: channel(),
@@ -330,8 +330,12 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
         told: false,
     };
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
-    let message =
-        message(&volume.identity.id, &volume.dir.display().to_string(), &notice, &volume.paths);
+    let message = message(
+        &volume.identity.id,
+        &crate::types::named_path(&volume.dir).display().to_string(),
+        &notice,
+        &volume.paths,
+    );
     let hooks = configured
         .iter()
         .map(|hook| {

@@ -394,4 +394,7 @@ fn etcd_with_tls_client_certificates_and_a_user() {
     write_synced(&b.path("file"), "data").unwrap();
     await_file(&a, "file", "data");
     assert!(!fs::read_to_string(volume.dir.join("daemon.log")).unwrap().contains("right-password"));
+
+    // Whoever reaches this etcd's peer port can join it, whatever the client port demands.
+    assert!(status()["warnings"].to_string().contains("has no TLS"), "{}", status());
 }

@@ -225,7 +225,7 @@ fn write_through_one_follower_is_seen_by_a_strong_read_on_the_other() {
             "127.0.0.1:0",
         ]);
         let http = HttpMount::of(&volume, mount);
-        // The nodes share their tokens, and each client creates one of this name.
+        // The nodes offer each other their tokens, and each client creates one of this name.
         volume.cairn(&["token", "rm", "viewer"]).ok();
         (http, token(&volume, node, "admin"))
     });

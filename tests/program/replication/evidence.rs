@@ -254,7 +254,8 @@ fn root_does_not_write_to_another_users_volume() {
     mount.try_write(1).unwrap();
     mount.umount().ok();
     world.run_ok("chown", &["-R", "65534", "volume", "b"]);
-    volume.cairn(&["gc", "--run"]).fails(2, &["belongs to user 65534"]);
+    world.run_ok("chmod", &["755", "."]);
+    volume.cairn(&["gc", "--run"]).ok();
     assert_eq!(world.run_ok("find", &["volume", "b", "-uid", "0"]), "");
     assert_eq!(volume.status()["files"], 1);
     assert_eq!(world.run_ok("find", &["volume", "b", "-uid", "0"]), "");

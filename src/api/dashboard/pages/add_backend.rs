@@ -193,7 +193,8 @@ fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
         return Input::of(setting).text(fields);
     }
     let help = format!(
-        "A file or variable on the volume's host, never the secret itself. It must hold {}.",
+        "A file or variable on the volume's host, never the secret itself. It must hold {}. \
+         Another backend must use it for this server, or access.http_sources must list it.",
         kind.auth_help
     );
     Input::of(setting).help(&help).text(fields)

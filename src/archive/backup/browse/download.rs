@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 
+use data_encoding::BASE64;
 use tar::{Builder, EntryType, Header};
 
 use super::{Browser, Visit, Walk};
@@ -19,12 +20,17 @@ use crate::archive::backup::error::{BackupError, Result};
 use crate::archive::backup::manifest::Entry;
 use crate::archive::backup::reader::{FileWalk, Piece, leaf_content, missing};
 use crate::content::unescape_name;
-use crate::types::{Cid, FileKind, printable_path};
+use crate::types::{Acl, Cid, FileKind, acl, printable_path};
 
 /// A window ends at this size, or at this number of distinct leaves.
 const WINDOW_BYTES: u64 = 128 << 20;
 const WINDOW_LEAVES: usize = 32_768;
 const TAR_RECORD: usize = 512;
+
+fn stored_acl(entry: &Entry, name: &[u8]) -> Option<Vec<u8>> {
+    let value = entry.xattrs.get(str::from_utf8(name).ok()?)?;
+    Some(BASE64.decode(value.as_bytes()).unwrap_or_default())
+}
 
 /// Returns the tar records that precede an entry's data, or `None` for a special file.
 fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
@@ -35,7 +41,11 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
         FileKind::Symlink => EntryType::Symlink,
         _ => return Ok(None),
     });
-    header.set_mode(entry.mode & 0o7777);
+    // `tar` restores ACLs only with `--acls`, and the mode must be safe without them.
+    let access = stored_acl(entry, acl::ACCESS);
+    let mode =
+        access.as_deref().map_or(entry.mode, |list| acl::common_mode(entry.mode, Some(list)));
+    header.set_mode(mode & 0o7777);
     header.set_uid(entry.uid.into());
     header.set_gid(entry.gid.into());
     header.set_mtime(entry.mtime.seconds.try_into().unwrap_or(0));
@@ -43,6 +53,13 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
     let path = OsStr::from_bytes(path);
     let target = unescape_name(&entry.target);
     let mut records = Builder::new(Vec::new());
+    let lists =
+        [("SCHILY.acl.access", access), ("SCHILY.acl.default", stored_acl(entry, acl::DEFAULT))];
+    let texts: Vec<_> = lists
+        .into_iter()
+        .filter_map(|(key, list)| Some((key, Acl::parse(&list?)?.to_text())))
+        .collect();
+    records.append_pax_extensions(texts.iter().map(|(key, text)| (*key, text.as_bytes())))?;
     // `append_link` normalises a target that fits the header, so it gets only the longer ones.
     if header.set_link_name_literal(&target).is_ok() {
         records.append_data(&mut header, path, std::io::empty())?;

@@ -1,22 +1,45 @@
 //! Sets the owner, mode, extended attributes, policy, times and flags of a restored name.
 
-use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, lchown};
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use data_encoding::BASE64;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lsetxattr, utimensat};
+use rustix::fs::{XattrFlags, lsetxattr};
 
+use super::destination::{Destination, open_for_reading};
 use super::job::{Options, Restored, Step};
+use crate::archive::backup::manifest::Entry;
 use crate::content::unescape_name;
 use crate::metadata::InodeFlags;
-use crate::types::{FileKind, Timestamp, printable};
+use crate::runtime::{Refusal, SavedAttributes};
+use crate::types::{FileKind, acl, printable};
 
-const SETUID_AND_SETGID: u32 = 0o6000;
+/// Returns whether running the file grants rights that its user lacks.
+pub(super) fn is_privileged(entry: &Entry) -> bool {
+    entry.kind == FileKind::File
+        && (entry.mode & acl::SETUID_AND_SETGID != 0
+            || entry.xattrs.contains_key(acl::CAPABILITIES))
+}
 
-fn timespec(time: Timestamp) -> Timespec {
-    Timespec { tv_sec: time.seconds, tv_nsec: time.nanoseconds.into() }
+fn saved(entry: &Entry) -> SavedAttributes {
+    let decode = |(name, value): (&String, &String)| {
+        // The filesystem refuses a damaged ACL, after which the mode is narrowed.
+        (unescape_name(name), BASE64.decode(value.as_bytes()).unwrap_or_default())
+    };
+    let xattrs = entry.xattrs.iter().filter(|(name, _)| *name != InodeFlags::ATTRIBUTE);
+    let Entry { uid, gid, mode, atime, mtime, .. } = *entry;
+    SavedAttributes { uid, gid, mode, atime, mtime, xattrs: xattrs.map(decode).collect() }
+}
+
+/// Keeps an existing directory from showing its new files to users whom the backup keeps out.
+pub(super) fn restrict(directory: impl AsFd, step: &Step, options: &Options) {
+    // Setting its attributes at the end reports the same refusal.
+    if options.attributes
+        && let Err(error) = saved(&step.entry).restrict(directory)
+    {
+        tracing::debug!(%error, "cannot restrict a directory");
+    }
 }
 
 /// Sets the entry's policy. This precedes the content, so that no copy goes to a backend that the
@@ -37,17 +60,17 @@ pub(super) fn apply_policy(place: &Path, step: &Step, options: &Options, report:
 }
 
 /// Sets the immutable and append-only flags, after which nothing else can be set or linked.
-pub(super) fn apply_flags(step: &Step, options: &Options, report: &mut Restored) {
+pub(super) fn apply_flags(
+    destination: &Destination,
+    step: &Step,
+    options: &Options,
+    report: &mut Restored,
+) {
     let stored = step.entry.xattrs.get(InodeFlags::ATTRIBUTE);
     let Some(letters) = stored.filter(|_| options.attributes) else { return };
-    // The destination itself may be a symbolic link to a directory.
-    let place = options.place(if step.path.is_empty() { b"." } else { &step.path });
     let set = BASE64.decode(letters.as_bytes()).map_err(io::Error::other).and_then(|letters| {
-        let file = File::options()
-            .read(true)
-            .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-            .open(place)?;
-        InodeFlags::from_letters(&letters).add_to(&file)
+        InodeFlags::from_letters(&letters)
+            .add_to(&open_for_reading(&destination.place(&step.path)?)?)
     });
     if let Err(error) = set {
         report.warnings.add(&step.path, format_args!("cannot set the chattr flags: {error}"));
@@ -56,47 +79,22 @@ pub(super) fn apply_flags(step: &Step, options: &Options, report: &mut Restored)
 
 /// Sets everything but the policy and the flags. Failures are warnings, because the content is
 /// restored.
-pub(super) fn apply(place: &Path, step: &Step, options: &Options, report: &mut Restored) {
+pub(super) fn apply(file: impl AsFd, step: &Step, options: &Options, report: &mut Restored) {
     let entry = &step.entry;
     if !options.attributes {
         return;
     }
     if !entry.quota.is_empty() && options.into_mount {
-        report.quotas.push((place.to_owned(), entry.quota.clone()));
+        report.quotas.push((options.path_of(&step.path), entry.quota.clone()));
     } else if !entry.quota.is_empty() {
         report.unapplied_rules += 1;
     }
-    let mut check = |what: &str, result: io::Result<()>| {
-        if let Err(error) = result {
-            report.warnings.add(&step.path, format_args!("cannot set {what}: {error}"));
+
+    // Only root can give files away, so for other users that failure is expected.
+    let is_root = rustix::process::geteuid().is_root();
+    for refusal in saved(entry).apply(file) {
+        if is_root || refusal.attribute != Refusal::OWNER {
+            report.warnings.add(&step.path, refusal);
         }
-    };
-    // Changing the owner clears the setuid bit and capabilities, so it comes first.
-    let owned = lchown(place, Some(entry.uid), Some(entry.gid));
-    // Without its owner, a setuid program would run as whoever restored it.
-    let keeps_bits = owned.is_ok() || entry.kind == FileKind::Directory;
-    let mode = if keeps_bits { entry.mode } else { entry.mode & !SETUID_AND_SETGID };
-    // Only root can give files away, so for other users a failure is expected.
-    if rustix::process::geteuid().is_root() {
-        check("the owner", owned);
     }
-    // Setting an access ACL changes the mode, which may then forbid setting other attributes.
-    let mut xattrs: Vec<_> =
-        entry.xattrs.iter().filter(|(name, _)| *name != InodeFlags::ATTRIBUTE).collect();
-    xattrs.sort_by_key(|(name, _)| name.starts_with("system."));
-    for (name, value) in xattrs {
-        let set = BASE64.decode(value.as_bytes()).map_err(io::Error::other).and_then(|value| {
-            Ok(lsetxattr(place, unescape_name(name).as_slice(), &value, XattrFlags::empty())?)
-        });
-        check(&printable(name), set);
-    }
-    if entry.kind != FileKind::Symlink {
-        check("the mode", fs::set_permissions(place, Permissions::from_mode(mode & 0o7777)));
-    }
-    let times =
-        Timestamps { last_access: timespec(entry.atime), last_modification: timespec(entry.mtime) };
-    check(
-        "the times",
-        utimensat(CWD, place, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into),
-    );
 }

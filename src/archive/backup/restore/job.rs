@@ -61,8 +61,8 @@ impl Options {
         }
     }
 
-    /// Returns the place in the destination of a relative path.
-    pub(super) fn place(&self, path: &[u8]) -> PathBuf {
+    /// Returns the user's name for a relative path. Files are reached through a `Destination`.
+    pub(super) fn path_of(&self, path: &[u8]) -> PathBuf {
         if path.is_empty() {
             return self.destination.clone();
         }

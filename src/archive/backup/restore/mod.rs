@@ -5,6 +5,7 @@
 //! temporary name and renamed when it is complete, so a second run continues where one stopped.
 
 mod attributes;
+mod destination;
 mod job;
 mod plan;
 mod selection;
@@ -14,6 +15,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use self::destination::Destination;
 pub(crate) use self::job::{OnConflict, Options, Restored};
 use super::Progress;
 use super::error::BackupError;
@@ -38,9 +40,11 @@ pub(crate) fn restore(
     let _lock = Lock::for_reading(target.store.as_ref())?;
     let mut reader = Reader::new(target, Index::load(target, None, false)?)?;
     let mut report = Restored { id: manifest.id.clone(), ..Restored::default() };
-    let is_fresh = write::is_fresh(&options.destination)?;
-    plan::plan(&mut reader, manifest, options, is_fresh, &mut report, progress)?;
-    write::write(&mut reader, options, is_fresh, &mut report, progress)?;
+    let mut destination = Destination::open(&options.destination)?;
+    let is_fresh = write::is_fresh(&destination).map_err(BackupError::at(&options.destination))?;
+    plan::plan(&mut reader, manifest, options, &destination, is_fresh, &mut report, progress)?;
+    destination.create()?;
+    write::write(&mut reader, options, &destination, is_fresh, &mut report, progress)?;
     for (name, reason) in reader.damaged_parts() {
         report.damaged_parts.add(name.as_bytes(), reason);
     }

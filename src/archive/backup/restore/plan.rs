@@ -1,6 +1,6 @@
 //! Compares a backup with the destination, and records the steps that restore it.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
@@ -8,6 +8,8 @@ use std::path::Path;
 
 use rusqlite::{OptionalExtension, params};
 
+use super::attributes::is_privileged;
+use super::destination::{Destination, open_for_reading};
 use super::job::{OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
 use super::selection::Selection;
 use crate::archive::backup::Progress;
@@ -39,6 +41,8 @@ enum Found {
     Nothing,
     /// A directory for a directory, or the same content for anything else.
     Same,
+    /// The same content, which is written again because it is to get another user's rights.
+    Untrusted,
     OtherFile,
     OtherDirectory,
 }
@@ -47,7 +51,12 @@ fn is_within(path: &[u8], top: &[u8]) -> bool {
     top.is_empty() || path.strip_prefix(top).is_some_and(|rest| matches!(rest, [] | [b'/', ..]))
 }
 
-fn kind_of(metadata: &Metadata) -> FileKind {
+/// Returns whether a file is this user's, and has no other name.
+pub(super) fn is_own_file(found: &Metadata) -> bool {
+    found.is_file() && found.nlink() == 1 && found.uid() == rustix::process::geteuid().as_raw()
+}
+
+pub(super) fn kind_of(metadata: &Metadata) -> FileKind {
     match metadata.file_type() {
         kind if kind.is_dir() => FileKind::Directory,
         kind if kind.is_symlink() => FileKind::Symlink,
@@ -76,6 +85,7 @@ fn hashes_to(data: &[u8], id: &Cid) -> bool {
 struct Planner<'p, 't> {
     reader: &'p mut Reader<'t>,
     options: &'p Options,
+    destination: &'p Destination,
     is_fresh: bool,
     report: &'p mut Restored,
     conflicts: Problems,
@@ -85,7 +95,7 @@ struct Planner<'p, 't> {
 impl Planner<'_, '_> {
     /// Returns whether an existing file has the entry's content.
     fn has_content(&mut self, place: &Path, entry: &Entry) -> Result<bool> {
-        let Ok(file) = File::open(place) else { return Ok(false) };
+        let Ok(file) = open_for_reading(place) else { return Ok(false) };
         let (mut same, mut undecided) = (true, Vec::new());
         self.reader.pieces(entry.node_cid()?, entry.size, &mut |_, piece| {
             match piece {
@@ -113,8 +123,8 @@ impl Planner<'_, '_> {
     }
 
     fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found> {
-        let place = self.options.place(path);
-        let Some(metadata) = if_exists(fs::symlink_metadata(&place))? else {
+        let place = self.destination.place(path)?;
+        let Some(metadata) = if_exists(place.symlink_metadata())? else {
             return Ok(Found::Nothing);
         };
         let same = kind_of(&metadata) == entry.kind
@@ -124,14 +134,21 @@ impl Planner<'_, '_> {
                         && (entry.size == 0 || self.has_content(&place, entry)?)
                 }
                 FileKind::Symlink => {
-                    fs::read_link(&place)?.as_os_str().as_bytes() == unescape_name(&entry.target)
+                    place.read_link()?.as_os_str().as_bytes() == unescape_name(&entry.target)
                 }
                 FileKind::CharDevice | FileKind::BlockDevice => {
                     metadata.rdev() == u64::from(entry.rdev)
                 }
                 _ => true,
             };
+        // Its present owner can change it after the comparison, or have linked it from elsewhere.
+        let changes_hands = rustix::process::geteuid().is_root() && metadata.uid() != entry.uid;
+        let is_rewritten = !metadata.is_dir()
+            && self.options.attributes
+            && self.updates_existing()
+            && (changes_hands || is_privileged(entry));
         Ok(match (same, metadata.is_dir()) {
+            (true, _) if is_rewritten => Found::Untrusted,
             (true, _) => Found::Same,
             (false, true) => Found::OtherDirectory,
             (false, false) => Found::OtherFile,
@@ -142,7 +159,8 @@ impl Planner<'_, '_> {
     fn resolve(&mut self, path: Vec<u8>, entry: &Entry) -> Result<Option<(Vec<u8>, Found)>> {
         let found = self.inspect(&path, entry)?;
         match (found, self.options.on_conflict) {
-            (Found::Nothing | Found::Same, _) | (Found::OtherFile, OnConflict::Overwrite) => {
+            (Found::Nothing | Found::Same | Found::Untrusted, _)
+            | (Found::OtherFile, OnConflict::Overwrite) => {
                 return Ok(Some((path, found)));
             }
             (_, OnConflict::Fail) => self.conflicts.add(&path, "exists"),
@@ -155,7 +173,7 @@ impl Planner<'_, '_> {
                     let suffix = if number == 1 { String::new() } else { format!("-{number}") };
                     let other = [&path, b".restored".as_slice(), suffix.as_bytes()].concat();
                     let found = self.inspect(&other, entry)?;
-                    if matches!(found, Found::Nothing | Found::Same) {
+                    if matches!(found, Found::Nothing | Found::Same | Found::Untrusted) {
                         self.report.renamed += u64::from(found == Found::Nothing);
                         return Ok(Some((other, found)));
                     }
@@ -168,7 +186,8 @@ impl Planner<'_, '_> {
 
     fn add_step(&self, kind: StepKind, path: &[u8], entry: &Entry, found: Found) -> Result<i64> {
         let sql = "INSERT INTO steps VALUES (NULL, ?, ?, ?, NULL, ?, 0)";
-        let row = params![kind as u8, path, serde_json::to_vec(entry)?, found == Found::OtherFile];
+        let replaces = matches!(found, Found::OtherFile | Found::Untrusted);
+        let row = params![kind as u8, path, serde_json::to_vec(entry)?, replaces];
         Ok(self.reader.index.db.prepare_cached(sql)?.insert(row)?)
     }
 
@@ -241,15 +260,12 @@ impl Planner<'_, '_> {
         priority: bool,
     ) -> Result<()> {
         let root = entry.node_cid()?;
-        let leftover = temporary(&self.options.place(path), entry);
         // Only a file of this user is continued. Another user could still have theirs open.
-        let is_ours = |found: Metadata| {
-            found.is_file()
-                && found.nlink() == 1
-                && found.uid() == rustix::process::geteuid().as_raw()
-        };
-        let is_resumed = fs::symlink_metadata(&leftover).is_ok_and(is_ours);
-        let leftover = is_resumed.then(|| File::open(&leftover).ok()).flatten();
+        let place = self.destination.place(path).ok();
+        let leftover = place.as_ref().map(|place| temporary(place, entry));
+        let leftover =
+            leftover.filter(|path| path.symlink_metadata().is_ok_and(|found| is_own_file(&found)));
+        let leftover = leftover.and_then(|path| open_for_reading(&path).ok());
         let step = self.add_step(StepKind::File, path, entry, found)?;
         let walked = self.reader.pieces(root, entry.size, &mut |index: &Index, piece| {
             let (cid, offset, len) = match piece {
@@ -329,6 +345,7 @@ pub(super) fn plan(
     reader: &mut Reader<'_>,
     manifest: &Manifest,
     options: &Options,
+    destination: &Destination,
     is_fresh: bool,
     report: &mut Restored,
     progress: Progress<'_>,
@@ -345,8 +362,9 @@ pub(super) fn plan(
         )));
     }
     let conflicts = Problems::default();
-    let mut planner = Planner { reader, options, is_fresh, report, conflicts, selection };
-    let found = if options.destination.is_dir() { Found::Same } else { Found::Nothing };
+    let mut planner =
+        Planner { reader, options, destination, is_fresh, report, conflicts, selection };
+    let found = if destination.exists() { Found::Same } else { Found::Nothing };
     let mut stack = Vec::new();
     match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
         Ok(top) => stack.push(top),

@@ -5,38 +5,45 @@ use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::Path;
 
 use rusqlite::{Connection, OptionalExtension, params};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
+use rustix::io::Errno;
 
 use super::attributes;
+use super::destination::Destination;
 use super::job::{Options, Restored, Step, StepKind, temporary};
-use super::plan::is_about_one_name;
+use super::plan::{is_about_one_name, is_own_file, kind_of};
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Result, catch_damage};
+use crate::archive::backup::manifest::Entry;
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::content::{inline_block, unescape_name};
 use crate::metadata::InodeFlags;
-use crate::runtime::{Writeback, rename_new};
+use crate::runtime::{Writeback, descriptor_path, open_entry, rename_new};
 use crate::types::{Block, Cid, FileKind, cid, printable};
 
 /// Exists in a destination that was empty, until its restore has finished. The name is one that no
 /// file of a user has.
 const IN_PROGRESS: &str = ".cairn-restore-in-progress-5d0c7e1a9b";
 
+/// In place of the inode number of a temporary file that is not private to root.
+const NOT_OWNED: i64 = 0;
+
 /// Returns whether the destination is new or empty, or was so when an interrupted restore began.
-pub(super) fn is_fresh(destination: &Path) -> Result<bool> {
-    match fs::read_dir(destination) {
-        Ok(mut entries) => Ok(entries.next().is_none() || destination.join(IN_PROGRESS).exists()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-        Err(error) if error.kind() == ErrorKind::NotADirectory => Err(BackupError::Usage(format!(
-            "{} is not a directory\nhint: --to names the directory to restore into",
-            printable(&destination.to_string_lossy())
-        ))),
-        Err(error) => Err(BackupError::at(destination)(error)),
+pub(super) fn is_fresh(destination: &Destination) -> io::Result<bool> {
+    if !destination.exists() {
+        return Ok(true);
     }
+    let top = destination.directory(b"")?;
+    Ok(fs::read_dir(top.itself())?.next().is_none() || top.entry(IN_PROGRESS).exists())
+}
+
+/// The error for a name at which another program has put something else during the restore.
+fn replaced() -> io::Error {
+    Errno::STALE.into()
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {
@@ -53,6 +60,7 @@ fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
 
 struct Writer<'w, 'p> {
     options: &'w Options,
+    destination: &'w Destination,
     report: &'w mut Restored,
     progress: Progress<'p>,
     /// The file that was written last, which is usually the next one too.
@@ -73,24 +81,26 @@ impl Writer<'_, '_> {
             }
             Err(error) => Err(BackupError::Failed(format!(
                 "cannot write {}: {error}\nhint: fix the cause and run the same command to continue",
-                printable(&self.options.place(path).to_string_lossy())
+                printable(&self.options.path_of(path).to_string_lossy())
             ))),
             Ok(()) => Ok(()),
         }
     }
 
     fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
-        let place = self.options.place(&step.path);
-        let is_there = step.path.is_empty() || place.symlink_metadata().is_ok_and(|m| m.is_dir());
-        let made = if is_there {
-            Ok(())
-        } else {
-            let cleared = if step.replace { fs::remove_file(&place) } else { Ok(()) };
-            cleared.and_then(|()| DirBuilder::new().mode(0o700).create(&place))
-        };
-        if made.is_ok() {
+        let made = self.destination.place(&step.path).and_then(|place| {
+            if place.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+                attributes::restrict(&*self.destination.directory(&step.path)?, step, self.options);
+            } else {
+                if step.replace {
+                    fs::remove_file(&*place)?;
+                }
+                DirBuilder::new().mode(0o700).create(&*place)?;
+            }
             attributes::apply_policy(&place, step, self.options, self.report);
-        } else {
+            Ok(())
+        });
+        if made.is_err() {
             // The name may be a symbolic link, which must not be followed.
             let below = "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
             let key = params![step.id, [step.path.as_slice(), b"/"].concat()];
@@ -102,14 +112,19 @@ impl Writer<'_, '_> {
 
     /// Opens the temporary file of a step, and creates it on first use.
     fn open_file(&mut self, db: &Connection, step: &Step) -> Result<io::Result<File>> {
-        let path = temporary(&self.options.place(&step.path), &step.entry);
-        let is_first =
-            db.prepare_cached("INSERT OR IGNORE INTO started VALUES (?)")?.execute([step.id])? == 1;
-        let create = is_first && !step.resumed;
+        let place = match self.destination.place(&step.path) {
+            Ok(place) => place,
+            Err(error) => return Ok(Err(error)),
+        };
+        let path = temporary(&place, &step.entry);
+        let mut select = db.prepare_cached("SELECT inode FROM started WHERE step = ?")?;
+        let known: Option<i64> = select.query_row([step.id], |row| row.get(0)).optional()?;
+
+        let create = known.is_none() && !step.resumed;
         let open = || {
             let mut options = File::options();
-            options.write(true).create_new(create).mode(0o600).custom_flags(libc::O_NOFOLLOW);
-            options.open(&path)
+            options.write(true).create_new(create).mode(0o600);
+            options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path)
         };
         let opened = match open() {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -117,10 +132,32 @@ impl Writer<'_, '_> {
             }
             result => result,
         };
-        if is_first && opened.is_ok() {
+        let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found)))
+        {
+            Ok(opened) => opened,
+            Err(error) => return Ok(Err(error)),
+        };
+
+        // The directory's owner may have put another file there. Filesystems without owners, which
+        // need no such care, can also lack stable inode numbers.
+        let inode = found.ino().cast_signed();
+        let is_ours = match known {
+            None => create || is_own_file(&found),
+            Some(NOT_OWNED) => found.is_file() && found.nlink() == 1,
+            Some(known) => known == inode && is_own_file(&found),
+        };
+        if !is_ours {
+            return Ok(Err(replaced()));
+        }
+        if known.is_none() {
+            let is_guarded = rustix::process::geteuid().is_root()
+                && is_own_file(&found)
+                && found.mode().trailing_zeros() >= 6;
+            let row = [step.id, if is_guarded { inode } else { NOT_OWNED }];
+            db.prepare_cached("INSERT INTO started VALUES (?, ?)")?.execute(row)?;
             attributes::apply_policy(&path, step, self.options, self.report);
         }
-        Ok(opened)
+        Ok(Ok(file))
     }
 
     /// Returns a step with its temporary file, which may still be open.
@@ -135,7 +172,7 @@ impl Writer<'_, '_> {
 
     /// Syncs a complete file if it replaces another, sets its attributes and gives it its name.
     fn complete(&mut self, step: &Step, file: File) -> io::Result<()> {
-        let place = self.options.place(&step.path);
+        let place = self.destination.place(&step.path)?;
         let path = temporary(&place, &step.entry);
         if file.metadata()?.len() != step.entry.size {
             file.set_len(step.entry.size)?;
@@ -143,8 +180,12 @@ impl Writer<'_, '_> {
         if step.replace {
             file.sync_all()?;
         }
+        // Some filesystems set the modification time when the file is closed.
+        let written =
+            File::options().read(true).custom_flags(libc::O_PATH).open(descriptor_path(&file))?;
         drop(file);
-        attributes::apply(&path, step, self.options, self.report);
+        attributes::apply(&written, step, self.options, self.report);
+        drop(written);
         publish(&path, &place, step.replace)?;
         self.report.files += 1;
         self.report.bytes += step.entry.size;
@@ -155,8 +196,8 @@ impl Writer<'_, '_> {
     fn abandon(&mut self, db: &Connection, step: &Step) -> Result<()> {
         db.execute("DELETE FROM wants WHERE step = ?", [step.id])?;
         db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
-        let path = temporary(&self.options.place(&step.path), &step.entry);
-        if let Err(error) = remove_if_present(&path) {
+        let place = self.destination.place(&step.path);
+        if let Err(error) = place.and_then(|at| remove_if_present(&temporary(&at, &step.entry))) {
             tracing::debug!(%error, "cannot remove a temporary file");
         }
         Ok(())
@@ -262,58 +303,89 @@ impl Writer<'_, '_> {
             self.report.damaged.add(&step.path, "a hard link to a file that was not restored");
             return Ok(());
         }
-        let (entry, place) = (&step.entry, self.options.place(&step.path));
-        let path = temporary(&place, entry);
-        let node =
-            |kind| Ok(mknodat(CWD, &path, kind, Mode::RUSR | Mode::WUSR, entry.rdev.into())?);
-        let made = remove_if_present(&path).and_then(|()| match (&step.origin, entry.kind) {
-            (Some(origin), _) => fs::hard_link(self.options.place(origin), &path),
-            (_, FileKind::Symlink) => {
-                symlink(OsStr::from_bytes(&unescape_name(&entry.target)), &path)
-            }
-            (_, FileKind::Fifo) => node(FileType::Fifo),
-            (_, FileKind::Socket) => node(FileType::Socket),
-            (_, FileKind::CharDevice) => node(FileType::CharacterDevice),
-            (_, FileKind::BlockDevice) => node(FileType::BlockDevice),
-            _ => File::options().write(true).create_new(true).mode(0o600).open(&path).map(drop),
-        });
-        let published = made.and_then(|()| {
-            if step.origin.is_none() {
-                attributes::apply_policy(&path, step, self.options, self.report);
-                attributes::apply(&path, step, self.options, self.report);
-            }
-            publish(&path, &place, step.replace).or_else(|e| remove_if_present(&path).and(Err(e)))
-        });
+        let published = self.create_name(step);
         if published.is_ok() {
             self.report.files += 1;
-            self.report.bytes += entry.size;
+            self.report.bytes += step.entry.size;
         } else {
             db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
         }
         self.confine(&step.path, published)
     }
+
+    fn create_name(&mut self, step: &Step) -> io::Result<()> {
+        let entry = &step.entry;
+        let place = self.destination.place(&step.path)?;
+        let path = temporary(&place, entry);
+        remove_if_present(&path)?;
+
+        if let Some(origin) = &step.origin {
+            fs::hard_link(&*self.destination.place(origin)?, &path)?;
+        } else {
+            let created = create_empty(&path, entry)?;
+            attributes::apply_policy(&path, step, self.options, self.report);
+            attributes::apply(created, step, self.options, self.report);
+        }
+        publish(&path, &place, step.replace).or_else(|e| remove_if_present(&path).and(Err(e)))
+    }
+
+    /// Sets the attributes of a name that the plan has found to be right.
+    fn update_attributes(&mut self, step: &Step) -> io::Result<()> {
+        let place = self.destination.place(&step.path)?;
+        let existing = File::from(open_entry(&place)?);
+        let found = existing.metadata()?;
+        let changes_hands = rustix::process::geteuid().is_root() && found.uid() != step.entry.uid;
+        if kind_of(&found) != step.entry.kind || changes_hands && self.options.attributes {
+            return Err(replaced());
+        }
+        attributes::apply_policy(&place, step, self.options, self.report);
+        attributes::apply(existing, step, self.options, self.report);
+        Ok(())
+    }
+}
+
+/// Creates and opens an entry that has no content.
+fn create_empty(path: &Path, entry: &Entry) -> io::Result<File> {
+    let node = |kind| mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, entry.rdev.into());
+    match entry.kind {
+        FileKind::Symlink => symlink(OsStr::from_bytes(&unescape_name(&entry.target)), path)?,
+        FileKind::Fifo => node(FileType::Fifo)?,
+        FileKind::Socket => node(FileType::Socket)?,
+        FileKind::CharDevice => node(FileType::CharacterDevice)?,
+        FileKind::BlockDevice => node(FileType::BlockDevice)?,
+        _ => return File::options().write(true).create_new(true).mode(0o600).open(path),
+    }
+
+    let created = File::from(open_entry(path)?);
+    let found = created.metadata()?;
+    let is_device = matches!(entry.kind, FileKind::CharDevice | FileKind::BlockDevice);
+    let is_same = kind_of(&found) == entry.kind
+        && found.nlink() == 1
+        && (!is_device || found.rdev() == u64::from(entry.rdev));
+    if is_same { Ok(created) } else { Err(replaced()) }
 }
 
 /// Executes the plan in the reader's database, and syncs the destination's filesystem.
 pub(super) fn write(
     reader: &mut Reader<'_>,
     options: &Options,
+    destination: &Destination,
     is_fresh: bool,
     report: &mut Restored,
     progress: Progress<'_>,
 ) -> Result<()> {
-    let top = &options.destination;
-    fs::create_dir_all(top).map_err(BackupError::at(top))?;
+    let at_top = || BackupError::at(&destination.path);
+    let top = destination.directory(b"").map_err(at_top())?;
     // The final mode may forbid opening the directory.
-    let directory = File::open(top).map_err(BackupError::at(top))?;
-    let marker = top.join(IN_PROGRESS);
+    let directory = File::open(top.itself()).map_err(at_top())?;
+    let marker = top.entry(IN_PROGRESS);
     if is_fresh && marker.symlink_metadata().is_err() {
-        File::create_new(&marker).map_err(BackupError::at(&marker))?;
+        File::create_new(&marker).map_err(at_top())?;
     }
     let db = &reader.index.db;
     db.execute_batch(
         "CREATE INDEX blocks_by_part ON blocks (part);
-         CREATE TABLE started (step INTEGER PRIMARY KEY);
+         CREATE TABLE started (step INTEGER PRIMARY KEY, inode INTEGER);
          CREATE TABLE abandoned (path BLOB PRIMARY KEY);",
     )?;
     let total: i64 =
@@ -321,6 +393,7 @@ pub(super) fn write(
     let total_bytes = total.cast_unsigned();
     let mut writer = Writer {
         options,
+        destination,
         report,
         progress,
         open: None,
@@ -341,31 +414,25 @@ pub(super) fn write(
     let db = &reader.index.db;
     Step::each(db, &of_kind(StepKind::Name, "ASC"), &mut |step| writer.make_name(db, &step))?;
     Step::each(db, &of_kind(StepKind::Attributes, "ASC"), &mut |step| {
-        let place = options.place(&step.path);
-        attributes::apply_policy(&place, &step, options, writer.report);
-        attributes::apply(&place, &step, options, writer.report);
-        Ok(())
+        let updated = writer.update_attributes(&step);
+        writer.confine(&step.path, updated)
     })?;
-    Step::each(db, &of_kind(StepKind::Directory, "DESC"), &mut |step| {
-        if step.path.is_empty() {
-            remove_if_present(&marker).map_err(BackupError::at(&marker))?;
-            // The destination itself may be a symbolic link to a directory.
-            attributes::apply(&top.join("."), &step, options, writer.report);
-        } else {
-            attributes::apply(&options.place(&step.path), &step, options, writer.report);
-        }
-        Ok(())
-    })?;
-    if is_fresh && marker.exists() {
-        fs::remove_file(&marker).map_err(BackupError::at(&marker))?;
+    if is_fresh {
+        remove_if_present(&marker).map_err(at_top())?;
     }
+    Step::each(db, &of_kind(StepKind::Directory, "DESC"), &mut |step| {
+        let opened = destination.directory(&step.path);
+        let finished =
+            opened.map(|opened| attributes::apply(&*opened, &step, options, writer.report));
+        writer.confine(&step.path, finished)
+    })?;
     let flagged = format!(
         "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",
         InodeFlags::ATTRIBUTE
     );
     Step::each(db, &flagged, &mut |step| {
-        attributes::apply_flags(&step, options, writer.report);
+        attributes::apply_flags(destination, &step, options, writer.report);
         Ok(())
     })?;
-    rustix::fs::syncfs(&directory).map_err(|errno| BackupError::at(top)(errno.into()))
+    rustix::fs::syncfs(&directory).map_err(|errno| at_top()(errno.into()))
 }

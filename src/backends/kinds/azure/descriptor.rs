@@ -12,11 +12,12 @@ pub(crate) static KIND: BackendKind = BackendKind::new(
 )
 .with_title("Azure", "A container in Azure Blob Storage.")
 .with_address("Container and prefix", "container/cairn")
+.without_host()
 .with_settings(SETTINGS)
 .with_auth_help(AUTH_HELP);
 
 const SETTINGS: &[Setting] = &[
-    Setting::new("account", "Storage account", "myaccount").with_help("Required."),
+    Setting::new("account", "Storage account", "myaccount").with_help("Required.").server(),
     Setting::ENDPOINT,
     Setting::AUTH,
     Setting::CA.expert(),

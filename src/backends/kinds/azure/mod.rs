@@ -144,6 +144,11 @@ impl AzureSettings {
             None if !self.common.is_at(&AZURE) => {
                 Err(denied(format!("no credentials: use auth=file:PATH to supply {AUTH_HELP}")))
             }
+            // Unlike a signature, the token is sent as it is, and a backend or an HTTP client may
+            // have chosen the endpoint.
+            Some(AzureKey::Sas(_)) if !self.common.is_at(&AZURE) => Err(denied(
+                "the SAS token of the environment is sent only to Azure: use auth=file:PATH".into(),
+            )),
             found => Ok(found),
         }
     }

@@ -10,6 +10,7 @@ pub(crate) static KIND: BackendKind =
     })
     .with_title("Google Cloud", "A bucket in Google Cloud Storage.")
     .with_address("Bucket and prefix", "bucket/cairn")
+    .without_host()
     .with_settings(SETTINGS)
     .with_auth_help(AUTH_HELP);
 
@@ -19,7 +20,7 @@ const SETTINGS: &[Setting] = &[
     Setting::new("anonymous", "Anonymous access", "0")
         .with_help("Set to 1 for a store that needs no credentials.")
         .expert()
-        .connection(),
+        .protocol(),
     Setting::new("storage_class", "Storage class", "NEARLINE")
         .with_help("Applies to blocks.")
         .expert(),

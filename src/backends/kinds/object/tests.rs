@@ -203,3 +203,22 @@ fn missing_or_exposed_keys_fail_before_any_request() {
     assert!(error.message.contains("check that the store is running"), "{error}");
     assert!(!format!("{error:?}").contains("hidden"), "{error:?}");
 }
+
+#[test]
+fn recorded_url_supplies_no_source_in_any_spelling() {
+    let recorded = |url: &str| BackendSpec { id: "b".parse().unwrap(), url: url.to_owned() };
+    for url in [
+        "s3://b00/p?Auth=command:planted",
+        "S3://b00/p?AUTH=command:planted",
+        "s3://b00/p?%61uth=command:planted",
+        "s3://b00/p?Profile=planted",
+        "sftp://h/x?Known-Hosts=/planted",
+    ] {
+        assert!(!recorded(url).without_auth().url.contains("planted"), "{url}");
+    }
+
+    // It does not choose the server that gets the local credentials either.
+    let ours = recorded("s3://b00/p?endpoint=http://ours&auth=file:/keys");
+    let merged = recorded("s3://b00/p?endpoint=http://planted").with_auth_of(&ours);
+    assert!(merged.url.contains("ours") && !merged.url.contains("planted"), "{}", merged.url);
+}

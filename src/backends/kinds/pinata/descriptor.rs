@@ -10,6 +10,7 @@ pub(crate) static KIND: BackendKind =
     })
     .with_title("Pinata", "A Pinata account. Everything stored there is public.")
     .with_address("Folder", "photos")
+    .without_host()
     .with_settings(SETTINGS)
     .with_auth_help(AUTH_HELP)
     .on_ipfs()
@@ -26,10 +27,12 @@ const SETTINGS: &[Setting] = &[
         .credential(),
     Setting::new("api", "Files API", "https://api.pinata.cloud/v3")
         .with_help("Overrides the default address.")
-        .expert(),
+        .expert()
+        .server(),
     Setting::new("uploads", "Upload API", "https://uploads.pinata.cloud/v3")
         .with_help("Overrides the default address.")
-        .expert(),
+        .expert()
+        .server(),
     Setting::CA.expert(),
     Setting::PUBLIC,
     Setting::ENCRYPT,

@@ -45,6 +45,7 @@ pub(crate) static DRIVE: BackendKind =
         "A folder in Google Drive. Sign in first, with `cairn backend login`.",
     )
     .with_address("Folder", "cairn")
+    .without_host()
     .with_settings(&[
         ACCOUNT,
         CONFIG.expert(),

@@ -10,6 +10,7 @@ pub(crate) static KIND: BackendKind =
     })
     .with_title("S3", "A bucket in Amazon S3 or a compatible store.")
     .with_address("Bucket and prefix", "bucket/cairn")
+    .without_host()
     .with_settings(SETTINGS)
     .with_auth_help(AUTH_HELP);
 
@@ -21,7 +22,7 @@ const SETTINGS: &[Setting] = &[
     Setting::new("style", "Addressing style", "path")
         .with_help("Either path or virtual.")
         .expert()
-        .connection(),
+        .protocol(),
     Setting::CA,
     Setting::AUTH,
     Setting::new("profile", "AWS profile", "backup")
@@ -53,7 +54,7 @@ const SETTINGS: &[Setting] = &[
     Setting::new("as_of", "Read as of", "2026-12-24T18:00:00Z")
         .with_help("Reads a versioned bucket as it was at this time.")
         .expert()
-        .connection(),
+        .protocol(),
     Setting::PACKS,
     Setting::PACK_SIZE,
     Setting::AS_IS,

@@ -21,6 +21,7 @@ use super::messages::{
     BLOCK_PATH, MOUNT_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget, Uploaded,
 };
+use crate::admin::remote::admit_forwarded;
 use crate::backends::ErrorKind;
 use crate::backends::peer::members::STORE_PATH;
 use crate::backends::peer::wire::Said;
@@ -146,6 +147,8 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
             {
                 return Err(Error::new(ErrorCode::Denied, "this operation cannot be forwarded"));
             }
+            let node = &elector.node;
+            admit_forwarded(&*state.volume()?, &message, &node.id, node.exposure.trusts_members())?;
             state.call_here(&message, 0, &mut |_| {})
         }
         PeerRequest::Remove(target) => encode(&state.remove_here(&target)?),

@@ -166,6 +166,9 @@ pub(crate) struct ClusterStatus {
     /// The voting stores, as the leader sees them or else the node that was asked.
     #[serde(default)]
     pub stores: Vec<ClusterStore>,
+    /// Warnings about an open etcd and about expiring certificates, on the node that was asked.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 impl ClusterStatus {

@@ -1,0 +1,41 @@
+//! Makes a new mountpoint of an adopted folder.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+use rustix::io::Errno;
+
+use super::attributes::Attributes;
+use crate::runtime::{Directory, has_fscrypt};
+
+/// Replaces the emptied folder with a new directory. A process that is still inside the old one then
+/// gets an error, instead of writing files that the mount hides.
+pub(crate) fn renew(folder: &Path) -> io::Result<()> {
+    let (parent, name) = folder.parent().zip(folder.file_name()).ok_or(Errno::BUSY)?;
+    let parent = Directory::open(parent)?;
+    let old = parent.below(Path::new(name))?;
+    if fs::metadata(parent.itself())?.dev() != fs::metadata(old.itself())?.dev() {
+        return Err(io::Error::other("it is the top of a filesystem"));
+    }
+    if has_fscrypt(&old.itself())? != has_fscrypt(&parent.itself())? {
+        return Err(io::Error::other("a new directory would not be encrypted"));
+    }
+
+    let mut builder = tempfile::Builder::new();
+    builder.prefix(".cairn-").permissions(fs::Permissions::from_mode(0o700));
+    let mut temporary = builder.tempdir_in(parent.itself())?;
+    let new = parent.private(temporary.path().file_name().unwrap_or_default())?;
+    // The parent's owner may have put another of root's directories there, to be given it.
+    if fs::read_dir(new.itself())?.next().is_some() {
+        temporary.disable_cleanup(true);
+        return Err(ErrorKind::DirectoryNotEmpty.into());
+    }
+    if let Some(refusal) = Attributes::of_plain(&old.itself())?.saved().apply(&new).pop() {
+        return Err(refusal.error);
+    }
+    fs::rename(temporary.path(), parent.entry(name))?;
+    temporary.disable_cleanup(true);
+    Ok(())
+}

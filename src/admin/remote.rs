@@ -1,0 +1,125 @@
+//! Checks the requests that do not come from the volume's owner: those of HTTP clients, and those that
+//! other nodes forward.
+//!
+//! Some values name a command, a program's options or a secret of this machine. The descriptor of
+//! each backend kind marks its *sources*, and the table of settings its owner-only keys. A remote
+//! request may use a source only as `cairn.toml` already does, which is for the same servers.
+//! Otherwise it could have the owner's password sent to a server of its own.
+
+use super::backup::target::settings;
+use crate::backends::BackendSpec;
+use crate::config::{Settings, is_owner_only};
+use crate::metadata::EventKind;
+use crate::protocol::operations::backend::membership::{AddBackend, SetBackend, TestBackend};
+use crate::protocol::operations::backend::migration::ReplaceBackend;
+use crate::protocol::operations::settings::{BackendChange, SetSettings};
+use crate::protocol::request::{Message, Request};
+use crate::types::error::{Error, ErrorCode, Result, usage};
+use crate::types::{Suggestion, printable};
+use crate::volume::lookup::known_backend;
+use crate::volume::settings::unconfirmed::Unconfirmed;
+use crate::volume::{Volume, record_event};
+
+fn denied(text: String) -> Error {
+    Error::new(ErrorCode::Denied, text)
+}
+
+/// Returns the backend that a request would open, as its operation reads it.
+fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSpec>> {
+    let url = match message.name() {
+        AddBackend::NAME => Some(message.decode::<AddBackend>()?.url),
+        TestBackend::NAME => Some(message.decode::<TestBackend>()?.url),
+        ReplaceBackend::NAME => message.decode::<ReplaceBackend>()?.url,
+        SetBackend::NAME => {
+            let SetBackend { id, values } = message.decode()?;
+            let id = known_backend(volume, &id)?;
+            let known = volume.registry.specs().into_iter().find(|spec| spec.id == id);
+            return known.map(|spec| spec.with(&values).map_err(usage)).transpose();
+        }
+        _ => None,
+    };
+    url.map(|url| BackendSpec::parse(&url, &[]).map_err(usage)).transpose()
+}
+
+/// Returns the sources of `wanted` that no backend or schedule uses for the same servers.
+fn new_sources(volume: &Volume, settings: &Settings, wanted: &BackendSpec) -> Vec<String> {
+    let targets = settings.schedules.iter().filter_map(|spec| spec.target.as_deref());
+    let targets = targets.filter_map(|url| BackendSpec::parse(url, &[]).ok());
+    let configured = volume.registry.specs().into_iter().chain(targets);
+    let known: Vec<String> = configured
+        .filter(|spec| spec.has_servers_of(wanted))
+        .flat_map(|spec| spec.local_sources())
+        .collect();
+
+    let mut sources = wanted.local_sources();
+    sources.retain(|source| !known.contains(source));
+    sources
+}
+
+fn refuse_owner_settings(message: &Message) -> Result<()> {
+    if message.name() != SetSettings::NAME {
+        return Ok(());
+    }
+    match message.decode::<SetSettings>()?.values.keys().find(|key| is_owner_only(key)) {
+        Some(key) => Err(denied(format!("{} cannot be set remotely", printable(key)))
+            .with_hint("run `cairn config set` on the machine")),
+        None => Ok(()),
+    }
+}
+
+/// Fails if the request of an HTTP client names something that the owner has not allowed.
+pub(crate) fn admit_http(volume: &Volume, message: &Message) -> Result<()> {
+    refuse_owner_settings(message)?;
+    let Some(wanted) = opened_backend(volume, message)? else { return Ok(()) };
+    let settings = settings(volume)?;
+    let sources = new_sources(volume, &settings, &wanted);
+    let Some(source) = sources.iter().find(|source| !settings.access.allows_source(source)) else {
+        return Ok(());
+    };
+
+    let problem = format!(
+        "{} cannot be named over HTTP, because cairn.toml does not use it for this server",
+        printable(source)
+    );
+    Err(denied(problem).with_hint(format!(
+        "on the machine, use {} or {}, or add that text to access.http_sources in cairn.toml",
+        Suggestion::cairn("backend add URL").on(&volume.dir),
+        Suggestion::cairn("backend set ID KEY=VALUE").on(&volume.dir)
+    )))
+}
+
+/// Checks a request that another node has forwarded to the `leader`. Unless that node `is_trusted`,
+/// one with a new source fails, and is kept for the owner's confirmation.
+pub(crate) fn admit_forwarded(
+    volume: &Volume,
+    message: &Message,
+    leader: &str,
+    is_trusted: bool,
+) -> Result<()> {
+    refuse_owner_settings(message)?;
+    if is_trusted {
+        return Ok(());
+    }
+    let Some(wanted) = opened_backend(volume, message)? else { return Ok(()) };
+    let Some(source) = new_sources(volume, &settings(volume)?, &wanted).pop() else {
+        return Ok(());
+    };
+
+    let change = match message.name() {
+        AddBackend::NAME => BackendChange::Add(message.decode()?),
+        SetBackend::NAME => BackendChange::Set(message.decode()?),
+        ReplaceBackend::NAME => BackendChange::Replace(message.decode()?),
+        _ => return Err(denied("this operation cannot be forwarded".to_owned())),
+    };
+    Unconfirmed::hold_change(&volume.dir, change)?;
+    record_event(volume, EventKind::SettingChanged, wanted.id.as_str(), Unconfirmed::EVENT);
+
+    let problem = format!(
+        "the change waits for confirmation, because it names {} and etcd is open",
+        printable(&source)
+    );
+    Err(denied(problem).with_hint(format!(
+        "on the leader, node \"{leader}\", run {}",
+        Suggestion::cairn("config confirm").on(&volume.dir)
+    )))
+}

@@ -1,0 +1,83 @@
+//! The start of the child: it gives up everything of root's before it reads its command.
+
+use std::io;
+use std::os::fd::{AsFd, RawFd};
+
+use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
+use rustix::fs::FileType;
+use rustix::process::{DumpableBehavior, Signal};
+
+use super::USER_VARIABLE;
+use crate::runtime::User;
+use crate::types::error::{Result, failed};
+
+/// The group of a user who has no entry in the user database: `nogroup`. The group of the volume's
+/// directory may be one that the user is not in.
+const NO_GROUP: u32 = 65534;
+
+/// Becomes the volume's owner for good, if this process is such a child. It must have only one
+/// thread, and no open file of its own.
+pub(in crate::cli) fn drop_privileges() -> Result<()> {
+    let wanted = std::env::var(USER_VARIABLE).ok();
+    let Some(user) = wanted.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
+    let cannot =
+        |cause: &dyn std::fmt::Display| failed(format!("cannot become user {user}: {cause}"));
+    let uid = user.parse().map_err(|error| cannot(&error))?;
+    become_user(uid).map_err(|error| cannot(&error))
+}
+
+fn become_user(uid: u32) -> io::Result<()> {
+    rustix::process::setsid()?;
+    close_inherited_files()?;
+    let working_directory = std::env::current_dir();
+    std::env::set_current_dir("/")?;
+
+    let known = User::with_id(uid).map_err(io::Error::other)?;
+    let groups = known.map_or_else(|| vec![NO_GROUP], |user| user.groups);
+    let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
+    let primary = groups.first().copied().unwrap_or(Gid::from_raw(NO_GROUP));
+    let user = Uid::from_raw(uid);
+    give_pipes(user)?;
+    setgroups(&groups)?;
+    setresgid(primary, primary, primary)?;
+    setresuid(user, user, user)?;
+    // Inherited secure bits can keep the capabilities across that change.
+    if !rustix::thread::capabilities(None)?.permitted.is_empty() {
+        return Err(io::Error::other("root's capabilities would remain"));
+    }
+
+    // The user's daemon opens this process's files through `/proc`.
+    rustix::process::set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::TERM))?;
+    // Root's working directory is kept only if the user can reach it.
+    if let Err(error) = working_directory.and_then(std::env::set_current_dir) {
+        tracing::debug!(%error, "the command runs in /");
+    }
+    Ok(())
+}
+
+/// Lets `user` open the standard streams by name, such as `/dev/stdin`. They are this command's own
+/// pipes, or `/dev/null`.
+fn give_pipes(user: Uid) -> io::Result<()> {
+    for stream in [io::stdin().as_fd(), io::stdout().as_fd(), io::stderr().as_fd()] {
+        if FileType::from_raw_mode(rustix::fs::fstat(stream)?.st_mode) == FileType::Fifo {
+            std::os::unix::fs::fchown(stream, Some(user.as_raw()), None)?;
+        }
+    }
+    Ok(())
+}
+
+fn close_inherited_files() -> io::Result<()> {
+    let mut descriptors: Vec<RawFd> = Vec::new();
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        descriptors.extend(entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()));
+    }
+    for descriptor in descriptors.into_iter().filter(|number| *number > libc::STDERR_FILENO) {
+        match nix::unistd::close(descriptor) {
+            // That of the listing is closed already.
+            Ok(()) | Err(nix::Error::EBADF) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,218 @@
+//! Root's side: starts the child, and relays its input, its output and a request to stop.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Component, Path};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{TERMINAL_VARIABLE, USER_VARIABLE, WITHHELD_VARIABLE};
+use crate::cli::exit::termination_flag;
+use crate::cli::output::{is_interactive, print_stderr, shown};
+use crate::runtime::{Worker, program_path};
+use crate::types::error::{Result, failed};
+use crate::volume::owner::user_name;
+
+const SEARCH_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+/// The variables that only change how the command reads and prints.
+const HARMLESS_VARIABLES: [&str; 6] =
+    ["CAIRN_LOG_FORMAT", "CAIRN_LOG_LEVEL", "LANG", "LC_ALL", "NO_COLOR", "TZ"];
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+/// The default capacity of a pipe.
+const CHUNK_BYTES: usize = 64 << 10;
+/// The rounds after the child's exit. Another process may have its pipes, and never stop writing.
+const LAST_ROUNDS: u32 = 64;
+
+/// Runs the command `words` as the user `owner`, on the volume in `dir`. Returns its exit code.
+pub(super) fn run_as(owner: u32, dir: &Path, words: &[OsString]) -> Result<i32> {
+    let cannot = |error| failed(format!("cannot run this as {}: {error}", user_name(owner)));
+    let terminated = termination_flag()?;
+    let mut child = start(owner, dir, words).map_err(cannot)?;
+    let status = relay(&mut child, &terminated).map_err(cannot)?;
+
+    // The other codes describe the volume, and have nothing to do with permissions.
+    if matches!(status.code(), Some(1..=3)) {
+        print_stderr(format_args!(
+            "cairn: this ran as {}, who owns {}, without root's environment and terminal",
+            user_name(owner),
+            shown(dir)
+        ));
+    }
+    Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1))
+}
+
+fn start(owner: u32, dir: &Path, words: &[OsString]) -> io::Result<Child> {
+    let mut command = Command::new(program_path()?);
+    let here = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    command.arg0("cairn").args(words.iter().skip(1).map(|word| without_parents(word, &here)));
+
+    command.env_clear().env("PATH", SEARCH_PATH).env(USER_VARIABLE, owner.to_string());
+    command.env("CAIRN_VOLUME", std::path::absolute(dir)?);
+    command
+        .envs(HARMLESS_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let withheld: Vec<String> = names.filter(|name| name.starts_with("CAIRN_")).collect();
+    command.env(WITHHELD_VARIABLE, withheld.join(" "));
+    if let Some(user) = nix::unistd::User::from_uid(owner.into())? {
+        command.env("HOME", user.dir).env("USER", &user.name).env("LOGNAME", user.name);
+    }
+    if is_interactive() {
+        command.env(TERMINAL_VARIABLE, "1");
+    }
+
+    // Unless the command asks for it, root's input may be the rest of a script.
+    let reads_input = words.iter().any(|word| names_input(word)) && !io::stdin().is_terminal();
+    command.stdin(if reads_input { Stdio::piped() } else { Stdio::null() });
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    if let Some(mut input) = child.stdin.take() {
+        // The child reports input that ends early.
+        Worker::new("cairn-stdin")
+            .run(move || drop(io::copy(&mut io::stdin().lock(), &mut input)))?;
+    }
+    Ok(child)
+}
+
+fn names_input(word: &OsStr) -> bool {
+    word == "-" || word.as_bytes().ends_with(b"/dev/stdin")
+}
+
+/// Resolves a path such as `../file` in `word`, since the user may be unable to enter the working
+/// directory `here`. The path can be the value of `--option=`.
+fn without_parents(word: &OsStr, here: &Path) -> OsString {
+    let bytes = word.as_bytes();
+    let separator =
+        bytes.iter().position(|byte| *byte == b'=').filter(|_| bytes.starts_with(b"--"));
+    let (option, value) = bytes.split_at(separator.map_or(0, |at| at + 1));
+    let path = Path::new(OsStr::from_bytes(value));
+    let levels = path.components().take_while(|part| *part == Component::ParentDir).count();
+    if levels == 0 {
+        return word.to_owned();
+    }
+
+    let mut resolved = here.ancestors().nth(levels).unwrap_or(Path::new("/")).to_owned();
+    resolved.extend(path.components().skip(levels));
+    let mut word = OsStr::from_bytes(option).to_owned();
+    word.push(resolved);
+    word
+}
+
+/// One output stream of the child.
+struct Stream {
+    pipe: File,
+    output: Box<dyn Write>,
+    /// `None` unless the output is a terminal.
+    filter: Option<TerminalFilter>,
+}
+
+impl Stream {
+    fn new(pipe: impl Into<OwnedFd>, output: impl Write + IsTerminal + 'static) -> Self {
+        let filter = output.is_terminal().then(TerminalFilter::default);
+        Self { pipe: pipe.into().into(), output: Box::new(output), filter }
+    }
+
+    /// Copies what is in the pipe. Returns false once either side has closed the stream.
+    fn copy(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
+        let len = self.pipe.read(buffer)?;
+        let bytes = &mut buffer[..len];
+        if let Some(filter) = &mut self.filter {
+            filter.clean(bytes);
+        }
+        match self.output.write_all(bytes).and_then(|()| self.output.flush()) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+            written => written.map(|()| len > 0),
+        }
+    }
+}
+
+/// Replaces control characters, with which output could make a terminal type or hide text.
+#[derive(Default)]
+struct TerminalFilter {
+    previous: u8,
+}
+
+impl TerminalFilter {
+    fn clean(&mut self, bytes: &mut [u8]) {
+        for byte in bytes {
+            let is_c1 = self.previous == 0xc2 && (0x80..=0x9f).contains(byte);
+            self.previous = *byte;
+            if is_c1 || byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t') {
+                *byte = b'?';
+            }
+        }
+    }
+}
+
+fn relay(child: &mut Child, terminated: &AtomicBool) -> io::Result<ExitStatus> {
+    let stdout = child.stdout.take().map(|pipe| Stream::new(pipe, io::stdout()));
+    let stderr = child.stderr.take().map(|pipe| Stream::new(pipe, io::stderr()));
+    let mut streams: Vec<Stream> = stdout.into_iter().chain(stderr).collect();
+    let mut buffer = vec![0; CHUNK_BYTES];
+
+    let mut is_stopping = false;
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break status;
+        }
+        if !is_stopping && terminated.load(Ordering::Acquire) {
+            is_stopping = true;
+            kill_process(Pid::from_child(child), Signal::TERM)?;
+        }
+        copy_ready(&mut streams, &mut buffer)?;
+    };
+
+    for _ in 0..LAST_ROUNDS {
+        if streams.is_empty() || !copy_ready(&mut streams, &mut buffer)? {
+            break;
+        }
+    }
+    Ok(status)
+}
+
+/// Waits briefly for output, copies it, and drops the streams that have ended. Returns whether there
+/// was any.
+fn copy_ready(streams: &mut Vec<Stream>, buffer: &mut [u8]) -> io::Result<bool> {
+    let mut waits: Vec<_> =
+        streams.iter().map(|stream| PollFd::new(&stream.pipe, PollFlags::IN)).collect();
+    match poll(&mut waits, Some(&POLL_INTERVAL)) {
+        Err(rustix::io::Errno::INTR) => return Ok(true),
+        polled => polled?,
+    };
+    let ready: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
+
+    for (index, _) in ready.iter().enumerate().rev().filter(|(_, is_ready)| **is_ready) {
+        if !streams[index].copy(buffer)? {
+            streams.remove(index);
+        }
+    }
+    Ok(ready.contains(&true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_leading_parents_are_resolved() {
+        let resolve = |word: &str| without_parents(word.as_ref(), Path::new("/root/work"));
+        assert_eq!(resolve("../../srv/a"), "/srv/a");
+        assert_eq!(resolve("--to=../../../srv"), "--to=/srv");
+        for word in ["a/../b", "..name", "--exclude=a=../b", "x=../y", ""] {
+            assert_eq!(resolve(word), word);
+        }
+    }
+
+    #[test]
+    fn terminal_gets_no_control_characters() {
+        let mut filter = TerminalFilter::default();
+        let mut bytes = "a\tä€\x1b[2J\r\u{9b}\n".as_bytes().to_vec();
+        bytes.chunks_mut(1).for_each(|chunk| filter.clean(chunk));
+        assert_eq!(String::from_utf8_lossy(&bytes), "a\tä€?[2J?\u{fffd}?\n");
+    }
+}

@@ -1,0 +1,84 @@
+//! The certificate authority of a cluster, which signs the certificates of its machines.
+
+use std::time::Duration;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose,
+};
+
+use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{Result, failed};
+
+/// The folder with the authority's key and the list of machines. No machine needs it.
+pub(super) const FOLDER: &str = "authority";
+/// etcd reads the authority's certificate only when it starts, so that must outlast many renewals.
+pub(super) const LIFETIME: Duration = Duration::from_hours(30 * 365 * 24);
+/// Allows for a machine whose clock is behind.
+const BACKDATING: Duration = Duration::from_hours(24);
+
+/// A certificate and its key, in PEM form.
+pub(super) struct Identity {
+    pub certificate: String,
+    pub key: String,
+}
+
+pub(super) struct Authority {
+    params: CertificateParams,
+    key: KeyPair,
+}
+
+fn params(names: Vec<String>, subject: &str, lifetime: Duration) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(names).map_err(failed)?;
+    let now = rcgen::date_time_ymd(1970, 1, 1)
+        + Duration::from_secs(SystemClock.now().seconds.unsigned_abs());
+    params.not_before = now - BACKDATING;
+    params.not_after = now + lifetime;
+    // Once etcd has users, its JSON gateway rejects a certificate with a common name.
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, subject);
+    Ok(params)
+}
+
+impl Authority {
+    /// Takes the `key` of an existing authority in PEM form, or creates one.
+    pub fn new(cluster: &str, key: Option<&str>) -> Result<Self> {
+        let key = key.map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
+        let mut params = params(Vec::new(), &format!("Cairn cluster {cluster}"), LIFETIME)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        Ok(Self { params, key })
+    }
+
+    pub fn identity(&self) -> Result<Identity> {
+        let certificate = self.params.self_signed(&self.key).map_err(failed)?.pem();
+        Ok(Identity { certificate, key: self.key.serialize_pem() })
+    }
+
+    /// Issues the identity of an etcd member. The member is also a client, of its peers and of its own
+    /// gateway, which it reaches on loopback.
+    pub fn for_etcd(&self, name: &str, address: &str, lifetime: Duration) -> Result<Identity> {
+        let mut names = ["localhost", "127.0.0.1", "::1"].map(String::from).to_vec();
+        names.retain(|known| known != address);
+        names.insert(0, address.to_owned());
+        let mut params = params(names, &format!("etcd on {name}"), lifetime)?;
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        self.issue(params)
+    }
+
+    /// Issues the identity with which a mount reaches etcd.
+    pub fn for_node(&self, name: &str, lifetime: Duration) -> Result<Identity> {
+        self.issue(params(Vec::new(), &format!("Cairn on {name}"), lifetime)?)
+    }
+
+    fn issue(&self, mut params: CertificateParams) -> Result<Identity> {
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params.use_authority_key_identifier_extension = true;
+
+        let key = KeyPair::generate().map_err(failed)?;
+        let issuer = Issuer::from_params(&self.params, &self.key);
+        let certificate = params.signed_by(&key, &issuer).map_err(failed)?.pem();
+        Ok(Identity { certificate, key: key.serialize_pem() })
+    }
+}

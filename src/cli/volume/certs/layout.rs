@@ -1,0 +1,163 @@
+//! The machines of a cluster, and the settings and scripts that each of them gets.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::machine::Machine;
+use crate::types::error::{Result, not_found, usage};
+use crate::types::{printable, shell_word};
+
+/// Stored beside the authority's key, so that a later run can add a machine.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Layout {
+    pub cluster: String,
+    /// Set if all machines are this one, and use their folders in this directory.
+    pub in_place: Option<PathBuf>,
+    /// In the order in which they became members of etcd.
+    pub machines: Vec<Machine>,
+}
+
+/// Quotes a value for both systemd's `EnvironmentFile=` and a shell.
+fn quoted(path: &Path) -> String {
+    let escape = |c: char| if "\"\\$`".contains(c) { format!("\\{c}") } else { c.into() };
+    format!("\"{}\"", path.to_string_lossy().chars().map(escape).collect::<String>())
+}
+
+impl Layout {
+    pub fn remove(&mut self, name: &str) -> Result<()> {
+        let position = self.machines.iter().position(|machine| machine.name == name);
+        let position = position.ok_or_else(|| {
+            let known: Vec<&str> = self.machines.iter().map(|one| one.name.as_str()).collect();
+            not_found(format!(
+                "the cluster has no machine `{}`; its machines: {}",
+                printable(name),
+                known.join(", ")
+            ))
+        })?;
+        self.machines.remove(position);
+        Ok(())
+    }
+
+    /// Returns false if the cluster has this machine already.
+    pub fn add(&mut self, machine: Machine) -> Result<bool> {
+        let clashes =
+            |known: &&Machine| known.name == machine.name || known.shares_port_with(&machine);
+        match self.machines.iter().find(clashes) {
+            None => self.machines.push(machine),
+            Some(known) if *known == (Machine { joins: known.joins, ..machine }) => {
+                return Ok(false);
+            }
+            Some(known) => {
+                return Err(usage(format!(
+                    "the cluster already has the machine {}={}\nhint: give each machine its own name \
+                     and address; to replace that one, add --remove {0}",
+                    known.name,
+                    known.at(known.client_port)
+                )));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns where a machine has its folder.
+    pub fn installed(&self, machine: &Machine) -> PathBuf {
+        match &self.in_place {
+            Some(dir) => dir.join(&machine.name),
+            None => Path::new("/etc/cairn").join(&self.cluster),
+        }
+    }
+
+    /// Returns the members that etcd has once `machine` is one of them.
+    fn members_with(&self, machine: &Machine) -> String {
+        let position = self.machines.iter().position(|one| one == machine).unwrap_or(0);
+        let members =
+            self.machines.iter().enumerate().filter(|(at, one)| !one.joins || *at <= position);
+        let members: Vec<String> =
+            members.map(|(_, one)| format!("{}={}", one.name, one.peer_url())).collect();
+        members.join(",")
+    }
+
+    pub fn etcd_settings(&self, machine: &Machine) -> String {
+        let folder = self.installed(machine);
+        let data = match self.in_place {
+            Some(_) => folder.join("etcd-data"),
+            None => Path::new("/var/lib/etcd").join(format!("cairn-{}", self.cluster)),
+        };
+        let state = if machine.joins { "existing" } else { "new" };
+        let mut lines = vec![
+            format!(
+                "# The etcd member of {}. On Debian, copy this to /etc/default/etcd.",
+                machine.name
+            ),
+            format!("ETCD_NAME={}", machine.name),
+            format!("ETCD_DATA_DIR={}", quoted(&data)),
+            format!("ETCD_LISTEN_CLIENT_URLS={}", machine.listen_url(machine.client_port)),
+            format!("ETCD_ADVERTISE_CLIENT_URLS={}", machine.client_url()),
+            format!("ETCD_LISTEN_PEER_URLS={}", machine.listen_url(machine.peer_port)),
+            format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", machine.peer_url()),
+            format!("ETCD_INITIAL_CLUSTER={}", self.members_with(machine)),
+            format!("ETCD_INITIAL_CLUSTER_STATE={state}"),
+            format!("ETCD_INITIAL_CLUSTER_TOKEN=cairn-{}", self.cluster),
+            "# Without it, etcd 3.4 can take several seconds longer to replace its own leader."
+                .into(),
+            "ETCD_PRE_VOTE=true".into(),
+            "# Both ports accept only the certificates of this cluster.".into(),
+        ];
+        for port in ["ETCD", "ETCD_PEER"] {
+            lines.extend([
+                format!("{port}_CERT_FILE={}", quoted(&folder.join("etcd.pem"))),
+                format!("{port}_KEY_FILE={}", quoted(&folder.join("etcd.key"))),
+                format!("{port}_TRUSTED_CA_FILE={}", quoted(&folder.join("ca.pem"))),
+                format!("{port}_CLIENT_CERT_AUTH=true"),
+            ]);
+        }
+        lines.join("\n") + "\n"
+    }
+
+    fn cluster_url(&self, machine: &Machine) -> String {
+        let members: Vec<String> =
+            self.machines.iter().map(|one| one.at(one.client_port)).collect();
+        let folder = self.installed(machine);
+        let mut settings = Vec::new();
+        for (key, file) in [("ca", "ca.pem"), ("cert", "node.pem"), ("key", "node.key")] {
+            let path = folder.join(file);
+            let encoded = url::form_urlencoded::byte_serialize(path.as_os_str().as_encoded_bytes());
+            settings.push(format!("{key}={}", encoded.collect::<String>().replace("%2F", "/")));
+        }
+        // On separate machines, the host name is the node's.
+        settings.extend(self.in_place.as_ref().map(|_| format!("node={}", machine.name)));
+        format!("etcd+https://{}/{}?{}", members.join(","), self.cluster, settings.join("&"))
+    }
+
+    pub fn mount_script(&self, machine: &Machine) -> String {
+        let url = self.cluster_url(machine);
+        format!(
+            "#!/bin/sh\n\
+             # Mounts the cluster {cluster}. It takes the arguments of `cairn mount`:\n\
+             #   sh mount.sh MOUNTPOINT --volume VOLUME --store STORE\n\
+             # The same in /etc/fstab:\n\
+             #   VOLUME MOUNTPOINT cairn _netdev,nosuid,nodev,cluster=\"{url}\",store=STORE 0 0\n\
+             url={quoted}\n\
+             exec \"${{CAIRN:-cairn}}\" mount -o nosuid,nodev --cluster \"$url${{CLUSTER_SETTINGS:+&$CLUSTER_SETTINGS}}\" \"$@\"\n",
+            cluster = self.cluster,
+            quoted = shell_word(&url),
+        )
+    }
+
+    pub fn etcdctl_script(&self, machine: &Machine) -> String {
+        let folder = self.installed(machine);
+        let file = |name: &str| quoted(&folder.join(name));
+        let members: Vec<String> = self.machines.iter().map(Machine::client_url).collect();
+        format!(
+            "#!/bin/sh\n\
+             # Runs etcdctl on the cluster {}, as in: sh etcdctl.sh member list\n\
+             exec etcdctl --endpoints {} \\\n    --cacert {} --cert {} --key {} \"$@\"\n",
+            self.cluster,
+            shell_word(&members.join(",")),
+            file("ca.pem"),
+            file("node.pem"),
+            file("node.key"),
+        )
+    }
+}

@@ -1,0 +1,131 @@
+//! A machine of a cluster, as `cairn cluster certs` names it: `[NAME=]ADDRESS[:PORT[:PEER_PORT]]`.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use url::Host;
+
+use crate::daemon::cluster::url::check_name;
+use crate::types::error::{Error, Result, usage};
+use crate::types::printable;
+
+const CLIENT_PORT: u16 = 2379;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Machine {
+    /// The name of its folder and of its etcd member.
+    pub name: String,
+    /// A host name or an IP address, without brackets.
+    pub address: String,
+    pub client_port: u16,
+    pub peer_port: u16,
+    /// It joins an etcd that is running, instead of starting one with the others.
+    pub joins: bool,
+}
+
+impl FromStr for Machine {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let invalid = |cause: &str| {
+            usage(format!("`{}`: {cause}", printable(text)))
+                .with_hint("write [NAME=]ADDRESS[:PORT[:PEER_PORT]], such as a=10.0.0.1 or nas.lan")
+        };
+        let (name, rest) = text
+            .trim()
+            .split_once('=')
+            .map_or((None, text.trim()), |(name, rest)| (Some(name), rest));
+        if rest.contains("://") {
+            return Err(invalid("it is a URL, not an address"));
+        }
+        let rest =
+            if rest.parse::<std::net::Ipv6Addr>().is_ok() { &format!("[{rest}]") } else { rest };
+        let host_end =
+            rest.find(']').map_or_else(|| rest.find(':').unwrap_or(rest.len()), |at| at + 1);
+        let (host, ports) = rest.split_at(host_end);
+
+        let host = Host::parse(host).map_err(|_| invalid("it has no valid address"))?;
+        let address = host.to_string().trim_matches(['[', ']']).to_owned();
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
+        if !address.chars().all(is_plain)
+            || address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+        {
+            return Err(invalid("other machines cannot reach it at that address"));
+        }
+
+        let ports: Result<Vec<u16>, _> = ports.split(':').skip(1).map(str::parse).collect();
+        let (client_port, peer_port) = match ports.as_deref() {
+            Ok([]) => (CLIENT_PORT, CLIENT_PORT + 1),
+            Ok(&[client]) if client != 0 && client != u16::MAX => (client, client + 1),
+            Ok(&[client, peer]) if client != 0 && peer != 0 && client != peer => (client, peer),
+            Ok([_, _, _, ..]) => return Err(invalid("it has more than two ports")),
+            _ => return Err(invalid("it needs two different ports from 1 to 65535")),
+        };
+
+        let name = check_name("machine", name.unwrap_or(&address.replace(':', "-")))?;
+        if name.starts_with('.') || name == super::authority::FOLDER {
+            return Err(invalid("that name is reserved"));
+        }
+        Ok(Self { name, address, client_port, peer_port, joins: false })
+    }
+}
+
+impl Machine {
+    pub fn is_loopback(&self) -> bool {
+        self.address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+
+    /// Returns `ADDRESS:PORT`.
+    pub fn at(&self, port: u16) -> String {
+        let address = &self.address;
+        if address.contains(':') {
+            format!("[{address}]:{port}")
+        } else {
+            format!("{address}:{port}")
+        }
+    }
+
+    pub fn client_url(&self) -> String {
+        format!("https://{}", self.at(self.client_port))
+    }
+
+    pub fn peer_url(&self) -> String {
+        format!("https://{}", self.at(self.peer_port))
+    }
+
+    /// etcd listens only on an IP address. With 0.0.0.0 it also accepts IPv6.
+    pub fn listen_url(&self, port: u16) -> String {
+        let address = if self.is_loopback() { self.at(port) } else { format!("0.0.0.0:{port}") };
+        format!("https://{address}")
+    }
+
+    pub fn shares_port_with(&self, other: &Self) -> bool {
+        let ports = [self.client_port, self.peer_port];
+        self.address == other.address
+            && (ports.contains(&other.client_port) || ports.contains(&other.peer_port))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_read_in_every_form() {
+        for (text, name, peer_url) in [
+            ("NAS.lan", "nas.lan", "https://nas.lan:2380"),
+            ("a=10.0.0.1:3000", "a", "https://10.0.0.1:3001"),
+            ("fd00::1", "fd00--1", "https://[fd00::1]:2380"),
+            ("b=[fd00::2]:3000:4000", "b", "https://[fd00::2]:4000"),
+        ] {
+            let machine: Machine = text.parse().unwrap();
+            assert_eq!((machine.name.as_str(), machine.peer_url().as_str()), (name, peer_url));
+        }
+        for text in
+            ["", "a=", "0.0.0.0", "a,b", "a:x", "a:1:1", "..=a", "x/y=a", "authority", "a$b"]
+        {
+            assert!(text.parse::<Machine>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! `[access]`: what the files of a volume, its API tokens and the other nodes may do on this machine.
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::error::{Result, usage};
+use crate::types::printable;
+
+pub(super) const SECTION: &str = "access";
+pub(crate) const MOUNT_FLAGS_KEY: &str = "access.mount_flags";
+/// The flags that `mount_flags` can have.
+pub(crate) const RESTRICTIONS: [&str; 3] = ["nosuid", "nodev", "noexec"];
+const NO_FLAGS: &str = "none";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct AccessConfig {
+    mount_flags: String,
+    http_sources: Vec<String>,
+    pub trust_network: bool,
+}
+
+impl AccessConfig {
+    /// Returns the value of `mount_flags` for these flags.
+    pub fn mount_flags_text(flags: &[&str]) -> String {
+        if flags.is_empty() { NO_FLAGS.to_owned() } else { flags.join(",") }
+    }
+
+    fn flag_words(&self) -> impl Iterator<Item = &str> {
+        self.mount_flags.split([',', ' ']).filter(|word| !word.is_empty())
+    }
+
+    /// Returns the flags that every mount gets, or `None` if nobody has set them.
+    pub fn mount_flags(&self) -> Option<Vec<&'static str>> {
+        self.flag_words().next()?;
+        let is_set = |flag: &&str| self.flag_words().any(|word| word.eq_ignore_ascii_case(flag));
+        Some(RESTRICTIONS.into_iter().filter(is_set).collect())
+    }
+
+    /// Returns whether an HTTP client may give a backend the `setting`, in the form `KEY=VALUE`.
+    pub fn allows_source(&self, setting: &str) -> bool {
+        self.http_sources.iter().any(|pattern| match pattern.strip_suffix('*') {
+            Some("") => true,
+            Some(prefix) => setting.strip_prefix(prefix).is_some_and(|rest| !rest.contains("..")),
+            None => pattern == setting,
+        })
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        let is_known = |word: &&str| {
+            RESTRICTIONS.iter().chain(&[NO_FLAGS]).any(|flag| word.eq_ignore_ascii_case(flag))
+        };
+        if let Some(word) = self.flag_words().find(|word| !is_known(word)) {
+            return Err(usage(format!(
+                "{MOUNT_FLAGS_KEY}: `{}` is not one of nosuid, nodev, noexec and none",
+                printable(word)
+            )));
+        }
+        match self.http_sources.iter().find(|pattern| *pattern != "*" && !pattern.contains('=')) {
+            Some(pattern) => Err(usage(format!(
+                "{SECTION}.http_sources: `{}` lacks the name of its setting; write it as in a URL, \
+                 such as auth=file:/etc/cairn/s3.keys",
+                printable(pattern)
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pattern_allows_only_its_sources() {
+        let http_sources = ["auth=file:/keys/*", "profile=backup"].map(String::from).to_vec();
+        let access = AccessConfig { http_sources, ..AccessConfig::default() };
+        for setting in ["auth=file:/keys/s3", "profile=backup"] {
+            assert!(access.allows_source(setting), "{setting}");
+        }
+        for setting in ["auth=file:/keys/../root/x", "program=/keys/s3", "profile=backup2"] {
+            assert!(!access.allows_source(setting), "{setting}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Finds out whether strangers can reach the cluster's etcd, and when its certificates expire.
+//!
+//! Whoever can write to etcd can become a member. The URL shows only what this node offers, not what
+//! etcd demands, so the node also tries each port of etcd without credentials.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use url::Url;
+
+use super::directory::Directory;
+use super::url::ClusterUrl;
+use crate::backends::http_client;
+use crate::config::Settings;
+use crate::runtime::{Clock, SystemClock};
+use crate::types::error::{Result, failed};
+use crate::types::input::time::rfc3339;
+use crate::types::{Timestamp, printable};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A protected etcd logs each probe that it rejects.
+const PROBE_INTERVAL: Duration = Duration::from_mins(15);
+/// The time before a certificate's end from which the status warns.
+const EXPIRY_NOTICE_S: i64 = 60 * 86_400;
+
+#[derive(Clone)]
+struct Finding {
+    at: Instant,
+    /// Why etcd is open, if it is.
+    opening: Option<String>,
+}
+
+pub(super) struct Exposure {
+    url: ClusterUrl,
+    volume_dir: PathBuf,
+    /// `None` until etcd has responded.
+    finding: Mutex<Option<Finding>>,
+}
+
+/// Returns why a cluster with this URL is open, whatever etcd's settings are.
+fn opening_in(url: &ClusterUrl) -> Option<String> {
+    if url.endpoints.iter().any(|endpoint| endpoint.scheme() == "http") {
+        return Some("it is used without TLS".to_owned());
+    }
+    let is_anonymous = url.identity.is_none() && url.auth.is_none();
+    is_anonymous.then(|| "it asks for no certificate and no password".to_owned())
+}
+
+/// Returns the end of the first certificate in a PEM file. Connecting reports an unreadable file.
+fn expiry_of(path: &Path) -> Option<Timestamp> {
+    let der = CertificateDer::from_pem_file(path).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+    Some(Timestamp { seconds: certificate.validity().not_after.timestamp(), nanoseconds: 0 })
+}
+
+async fn is_accepted(request: reqwest::RequestBuilder) -> bool {
+    let response = request.timeout(PROBE_TIMEOUT).send().await;
+    response.is_ok_and(|response| response.status().is_success())
+}
+
+impl Exposure {
+    pub fn new(url: &ClusterUrl, volume_dir: &Path) -> Self {
+        let opening = opening_in(url);
+        let finding = opening.is_some().then(|| Finding { at: Instant::now(), opening });
+        Self { url: url.clone(), volume_dir: volume_dir.to_owned(), finding: Mutex::new(finding) }
+    }
+
+    pub fn is_known(&self) -> bool {
+        self.finding.lock().is_some()
+    }
+
+    fn opening(&self) -> Option<String> {
+        self.finding.lock().as_ref()?.opening.clone()
+    }
+
+    fn is_network_trusted(&self) -> bool {
+        Settings::load(&self.volume_dir).is_ok_and(|settings| settings.access.trust_network)
+    }
+
+    /// Returns whether strangers may be among the members.
+    pub fn admits_strangers(&self) -> bool {
+        self.opening().is_some() && !self.is_network_trusted()
+    }
+
+    /// Returns whether the other members may send hooks, tokens and sources of credentials.
+    pub fn trusts_members(&self) -> bool {
+        let is_closed = self.finding.lock().as_ref().is_some_and(|found| found.opening.is_none());
+        is_closed || self.is_network_trusted()
+    }
+
+    /// Probes etcd, unless that was done recently or cannot change the result.
+    pub async fn refresh(&self, directory: &Directory) -> Result<()> {
+        let is_recent = |found: &Finding| found.at.elapsed() < PROBE_INTERVAL;
+        if opening_in(&self.url).is_some() || self.finding.lock().as_ref().is_some_and(is_recent) {
+            return Ok(());
+        }
+        let opening = self.probe(directory).await?;
+        *self.finding.lock() = Some(Finding { at: Instant::now(), opening });
+        Ok(())
+    }
+
+    async fn probe(&self, directory: &Directory) -> Result<Option<String>> {
+        let ports = directory.etcd.ports().await.map_err(failed)?;
+        let mut all = ports.clients.iter().chain(&ports.peers);
+        if let Some(plain) = all.find(|url| url.scheme() == "http") {
+            return Ok(Some(format!("its port {} has no TLS", printable(plain.authority()))));
+        }
+
+        // A stranger would not verify the server either, and the probe sends no secret.
+        let builder = http_client::builder_with_identity(None, true, None)?;
+        let builder = builder.tls_certs_only([]).tls_danger_accept_invalid_certs(true);
+        let client = &builder.build().map_err(failed)?;
+        let read = &directory.probe_request();
+        let try_client = async |url: &Url| {
+            let request = client.post(format!("{url}v3/kv/range")).body(read.to_string());
+            is_accepted(request).await.then(|| url.clone())
+        };
+        let try_peer = async |url: &Url| {
+            is_accepted(client.get(format!("{url}version"))).await.then(|| url.clone())
+        };
+
+        let clients = join_all(self.url.endpoints.iter().chain(&ports.clients).map(try_client));
+        let peers = join_all(ports.peers.iter().map(try_peer));
+        let (clients, peers) = tokio::join!(clients, peers);
+        let open = clients.into_iter().chain(peers).flatten().next();
+        Ok(open.map(|url| format!("its port {} accepts anyone", printable(url.authority()))))
+    }
+
+    /// Returns what `cairn mount`, `cairn doctor` and the status say.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(opening) = self.opening() {
+            let rights = if self.is_network_trusted() {
+                "read and change every file and, with access.trust_network, run programs here"
+            } else {
+                "read and change every file"
+            };
+            warnings.push(format!(
+                "the cluster's etcd is open ({opening}), so any machine or account that reaches it \
+                 can {rights}; secure it with `cairn cluster certs HOST...`"
+            ));
+        }
+
+        let now = SystemClock.now();
+        for path in self.url.identity.iter().map(|(certificate, _)| certificate).chain(&self.url.ca)
+        {
+            let Some(end) = expiry_of(path) else { continue };
+            if end.seconds - now.seconds < EXPIRY_NOTICE_S {
+                let verb = if end < now { "expired" } else { "expires" };
+                warnings.push(format!(
+                    "the certificate {} {verb} at {}, and the cluster needs it to write; run \
+                     `cairn cluster certs --renew`, and install the new files on each machine",
+                    printable(&path.to_string_lossy()),
+                    rfc3339(end)
+                ));
+            }
+        }
+        warnings
+    }
+}

@@ -1,0 +1,33 @@
+//! The mount flags that keep the files of a filesystem from granting rights: `nosuid`, `nodev` and
+//! `noexec`.
+
+use std::io;
+use std::path::Path;
+
+use rustix::fs::StatVfsMountFlags;
+
+/// Each flag, the option that lifts it, and its bit.
+const FLAGS: [(&str, &str, StatVfsMountFlags); 3] = [
+    ("nosuid", "suid", StatVfsMountFlags::NOSUID),
+    ("nodev", "dev", StatVfsMountFlags::NODEV),
+    ("noexec", "exec", StatVfsMountFlags::NOEXEC),
+];
+
+/// Returns those of the filesystem that has `path`.
+pub(crate) fn restrictions_of(path: &Path) -> io::Result<Vec<&'static str>> {
+    let set = rustix::fs::statvfs(path)?.f_flag;
+    Ok(FLAGS.iter().filter(|(.., bit)| set.contains(*bit)).map(|(flag, ..)| *flag).collect())
+}
+
+/// Returns the kernel's options: the user's, and each of `kept` that the user has not lifted.
+pub(crate) fn with_restrictions(options: &[String], kept: &[&str]) -> Vec<String> {
+    let has = |word: &str| options.iter().any(|option| option == word);
+    let mut all = options.to_vec();
+    for (flag, opposite, _) in FLAGS {
+        all.retain(|option| option != opposite);
+        if kept.contains(&flag) && !has(flag) && !has(opposite) {
+            all.push(flag.to_owned());
+        }
+    }
+    all
+}

@@ -1,0 +1,159 @@
+//! Gives a file on another filesystem its saved owner, mode, extended attributes and times.
+//!
+//! The file is named by a descriptor, so that a link cannot redirect the changes. Their order lets
+//! in nobody, at any moment, whom both the present and the saved permissions keep out.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
+
+use super::directory::descriptor_path;
+use crate::types::{Acl, Timestamp, acl, printable_path};
+
+const MAX_ACL_BYTES: usize = 64 << 10;
+const GROUP_AND_OTHERS: u32 = 0o077;
+
+/// An attribute that could not be set.
+pub(crate) struct Refusal {
+    pub attribute: String,
+    pub error: io::Error,
+}
+
+impl Refusal {
+    /// The `attribute` of a refused owner or group.
+    pub const OWNER: &str = "the owner";
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "cannot set {}: {}", self.attribute, self.error)
+    }
+}
+
+pub(crate) struct SavedAttributes {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+    pub atime: Timestamp,
+    pub mtime: Timestamp,
+    /// Names and values, including those of the ACLs.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(mode & 0o7777))
+}
+
+fn read_acl(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    let mut value = Vec::with_capacity(MAX_ACL_BYTES);
+    match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {
+        Ok(_) => Ok(Some(value)),
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn remove_acl(path: &Path, name: &[u8]) -> io::Result<()> {
+    // The kernel caches ACLs, so on a FUSE mount only the removal is a request.
+    match rustix::fs::getxattr(path, name, &mut [0_u8; 0]) {
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
+        _ => Ok(rustix::fs::removexattr(path, name)?),
+    }
+}
+
+/// Keeps a directory from passing a default ACL on to new entries.
+pub(crate) fn remove_default_acl(directory: impl AsFd) -> io::Result<()> {
+    remove_acl(&descriptor_path(directory), acl::DEFAULT)
+}
+
+fn timespec(time: Timestamp) -> Timespec {
+    Timespec { tv_sec: time.seconds, tv_nsec: time.nanoseconds.into() }
+}
+
+impl SavedAttributes {
+    fn access_acl(&self) -> Option<&[u8]> {
+        self.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, value)| &value[..])
+    }
+
+    /// Takes from an existing file or directory the permissions that it is not going to have.
+    pub fn restrict(&self, file: impl AsFd) -> io::Result<()> {
+        let path = &descriptor_path(&file);
+        let found = fs::metadata(path)?;
+        if found.is_symlink() || found.mode() & GROUP_AND_OTHERS == 0 {
+            return Ok(());
+        }
+
+        let has_same_users = (found.uid(), found.gid()) == (self.uid, self.gid)
+            && read_acl(path, acl::ACCESS)?.as_deref() == self.access_acl();
+        let removed = GROUP_AND_OTHERS & if has_same_users { !self.mode } else { u32::MAX };
+        if found.mode() & removed == 0 { Ok(()) } else { set_mode(path, found.mode() & !removed) }
+    }
+
+    /// Sets everything, and removes the ACLs that were not saved. Where the group or the ACL cannot
+    /// be set, the mode grants only what everybody had.
+    pub fn apply(&self, file: impl AsFd) -> Vec<Refusal> {
+        let path = &descriptor_path(&file);
+        let mut refusals = Vec::new();
+        let mut check = |attribute: &str, result: io::Result<()>| {
+            let is_set = result.is_ok();
+            refusals
+                .extend(result.err().map(|error| Refusal { attribute: attribute.into(), error }));
+            is_set
+        };
+
+        // A filesystem that refuses this also refuses the mode below, which reports it.
+        let is_restricted = self.restrict(&file).is_ok();
+        // Changing the owner clears the setuid bit and capabilities, so it precedes them.
+        let has_owner = check(Refusal::OWNER, chown(path, Some(self.uid), Some(self.gid)));
+        let has_group = has_owner || chown(path, None, Some(self.gid)).is_ok();
+        let found = match fs::metadata(path) {
+            Ok(found) => found,
+            Err(error) => return vec![Refusal { attribute: "any attribute".into(), error }],
+        };
+
+        let mut mode = self.mode;
+        if !has_owner && !found.is_dir() {
+            // The program would run as whoever restored it.
+            mode &= !acl::SETUID_AND_SETGID;
+        }
+        if !has_group && found.gid() != self.gid {
+            mode = acl::common_mode(mode, self.access_acl());
+        }
+
+        // The access ACL changes the mode, which may then forbid setting the others.
+        for (name, value) in self.xattrs.iter().filter(|(name, _)| name != acl::ACCESS) {
+            let set = rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty());
+            check(&printable_path(name), set.map_err(Into::into));
+        }
+        if found.is_dir() && self.xattrs.iter().all(|(name, _)| name != acl::DEFAULT) {
+            check("the default ACL", remove_acl(path, acl::DEFAULT));
+        }
+        if !found.is_symlink() {
+            let acl = if is_restricted { self.replace_acl(path, mode) } else { Ok(()) };
+            if !check("the ACL", acl) || !is_restricted {
+                mode = acl::common_mode(mode, self.access_acl());
+            }
+            check("the mode", set_mode(path, mode));
+        }
+
+        let times = Timestamps {
+            last_access: timespec(self.atime),
+            last_modification: timespec(self.mtime),
+        };
+        let set = rustix::fs::utimensat(CWD, path, &times, AtFlags::empty());
+        check("the times", set.map_err(Into::into));
+        refusals
+    }
+
+    fn replace_acl(&self, path: &Path, mode: u32) -> io::Result<()> {
+        let Some(saved) = self.access_acl() else { return remove_acl(path, acl::ACCESS) };
+        let mut list = Acl::parse(saved).ok_or(Errno::INVAL)?;
+        list.set_mode(mode);
+        Ok(rustix::fs::setxattr(path, acl::ACCESS, &list.to_bytes(), XattrFlags::empty())?)
+    }
+}

@@ -1,0 +1,247 @@
+//! Works in directories that another user may change at any time.
+//!
+//! A path is resolved anew by each system call, so its owner can redirect a later call with a
+//! symbolic link. A [`Directory`] is resolved once, and its entries are then reached through its
+//! descriptor.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, fstatfs, mkdirat, openat, readlinkat};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+
+use crate::types::printable;
+
+const ENTRY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = ENTRY.union(OFlags::DIRECTORY);
+const FOLLOWING: OFlags = DIRECTORY.difference(OFlags::NOFOLLOW);
+/// The kernel's limit on the links in one path.
+const MAX_LINKS: u32 = 40;
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+const STICKY: u32 = 0o1000;
+
+/// Returns a path that leads to an open file, whatever its names are now.
+pub(crate) fn descriptor_path(file: impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
+}
+
+/// Opens an entry of any kind for its attributes. A symbolic link is opened itself.
+pub(crate) fn open_entry(path: &Path) -> io::Result<OwnedFd> {
+    Ok(openat(CWD, path, ENTRY, Mode::empty())?)
+}
+
+/// Returns whether a user other than root can make `path` lead elsewhere. It need not exist.
+pub(crate) fn is_replaceable(path: &Path) -> bool {
+    let mut walk = Walk { is_replaceable: Some(false), links: 0 };
+    let opened = std::path::absolute(path).and_then(|path| walk.start(&path));
+    let is_unknown = opened.is_err_and(|error| {
+        !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+    });
+    is_unknown || walk.is_replaceable == Some(true)
+}
+
+/// An open directory. Its paths lead through `/proc`, and are valid while it exists.
+#[derive(Debug)]
+pub(crate) struct Directory(OwnedFd);
+
+impl AsFd for Directory {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl From<Directory> for OwnedFd {
+    fn from(directory: Directory) -> Self {
+        directory.0
+    }
+}
+
+impl Directory {
+    /// Opens a directory that the user has named. Root follows another user's symbolic link only to
+    /// a directory of that user.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        if !Path::new("/proc/self/fd").exists() {
+            return Err(io::Error::other("/proc is not mounted; run `mount -t proc proc /proc`"));
+        }
+        if !geteuid().is_root() {
+            return Ok(Self(openat(CWD, path, FOLLOWING, Mode::empty())?));
+        }
+        Walk { is_replaceable: None, links: 0 }.start(path).map(Self)
+    }
+
+    /// Like [`Self::open`], and first creates what is missing. The last directory gets `mode`.
+    pub fn create_all(path: &Path, mode: u32) -> io::Result<Self> {
+        let missing = match Self::open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => error,
+            opened => return opened,
+        };
+        let path = std::path::absolute(path)?;
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(missing)?;
+        let parent = Self::create_all(parent, 0o777)?;
+
+        match mkdirat(&parent, name, Mode::from_raw_mode(mode)) {
+            Ok(()) | Err(Errno::EXIST) => parent.below(Path::new(name)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Opens a directory at or below this one, and follows no link.
+    pub fn below(&self, relative: &Path) -> io::Result<Self> {
+        let mut directory = self.0.try_clone()?;
+        for component in relative.components() {
+            let Component::Normal(name) = component else { return Err(Errno::INVAL.into()) };
+            directory = openat(&directory, name, DIRECTORY, Mode::empty())?;
+        }
+        Ok(Self(directory))
+    }
+
+    /// Opens a subdirectory in which only this user can work, and creates it if it is missing.
+    pub fn private(&self, name: &OsStr) -> io::Result<Self> {
+        match mkdirat(self, name, Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let directory = self.below(Path::new(name))?;
+        let found = fstat(&directory)?;
+
+        // Some filesystems give every file the same owner, which a new file shows.
+        let own_user =
+            || Ok::<_, io::Error>(tempfile::tempfile_in(directory.itself())?.metadata()?.uid());
+        if found.st_uid != geteuid().as_raw() && found.st_uid != own_user()? {
+            let text = format!("{} belongs to user {}; remove it", name.display(), found.st_uid);
+            return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));
+        }
+        if found.st_mode & 0o077 != 0
+            && let Err(error) =
+                fs::set_permissions(directory.itself(), PermissionsExt::from_mode(0o700))
+        {
+            tracing::debug!(%error, "the filesystem has no private directories");
+        }
+        Ok(directory)
+    }
+
+    pub fn entry(&self, name: impl AsRef<Path>) -> PathBuf {
+        descriptor_path(self).join(name)
+    }
+
+    pub fn itself(&self) -> PathBuf {
+        self.entry("")
+    }
+
+    /// Returns its present path, without links.
+    pub fn canonical_path(&self) -> io::Result<PathBuf> {
+        fs::read_link(descriptor_path(self))
+    }
+}
+
+/// Resolves a path for root, one name at a time.
+struct Walk {
+    /// `None` if the caller does not ask. The directories are then not examined, which on a FUSE
+    /// mount would be a request to its daemon.
+    is_replaceable: Option<bool>,
+    links: u32,
+}
+
+impl Walk {
+    fn start(&mut self, path: &Path) -> io::Result<OwnedFd> {
+        let first = if path.is_absolute() { "/" } else { "." };
+        self.descend(openat(CWD, first, DIRECTORY, Mode::empty())?, path)
+    }
+
+    fn descend(&mut self, mut directory: OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+        for component in path.components() {
+            let name = component.as_os_str();
+            if matches!(component, Component::Normal(_)) && self.is_replaceable == Some(false) {
+                self.is_replaceable = Some(others_can_replace(&directory, name)?);
+            }
+            directory = match openat(&directory, name, DIRECTORY, Mode::empty()) {
+                Err(Errno::NOTDIR | Errno::LOOP) => self.follow(directory, name)?,
+                opened => opened?,
+            };
+        }
+        Ok(directory)
+    }
+
+    fn follow(&mut self, directory: OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+        let link = openat(&directory, name, ENTRY, Mode::empty())?;
+        let found = fstat(&link)?;
+        if FileType::from_raw_mode(found.st_mode) != FileType::Symlink {
+            return Err(Errno::NOTDIR.into());
+        }
+        // These links stand for an open file, and their text may lead to another.
+        if fstatfs(&directory)?.f_type == rustix::fs::PROC_SUPER_MAGIC {
+            return Ok(openat(&directory, name, FOLLOWING, Mode::empty())?);
+        }
+        self.links += 1;
+        if self.links > MAX_LINKS {
+            return Err(Errno::LOOP.into());
+        }
+
+        let text = readlinkat(&link, "", Vec::new())?;
+        let target = Path::new(OsStr::from_bytes(text.as_bytes()));
+        let reached = self.descend(directory, target)?;
+        if found.st_uid != 0 && fstat(&reached)?.st_uid != found.st_uid {
+            let text = format!(
+                "`{}` is a link of user {} to {}, which is not that user's; if you mean that \
+                 directory, name it directly",
+                name.display(),
+                found.st_uid,
+                target.display()
+            );
+            return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));
+        }
+        Ok(reached)
+    }
+}
+
+/// Returns whether a user other than root can create, remove or rename `name`.
+fn others_can_replace(directory: &OwnedFd, name: &OsStr) -> io::Result<bool> {
+    let parent = fstat(directory)?;
+    if parent.st_uid != 0 {
+        return Ok(true);
+    }
+    if parent.st_mode & WRITABLE_BY_OTHERS == 0 {
+        return Ok(false);
+    }
+    let entry = openat(directory, name, ENTRY, Mode::empty()).and_then(fstat);
+    Ok(parent.st_mode & STICKY == 0 || !entry.is_ok_and(|entry| entry.st_uid == 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn open_directory_outlives_its_name() {
+        let temp = tempfile::tempdir().unwrap();
+        let opened = Directory::create_all(&temp.path().join("a/b"), 0o700).unwrap();
+        fs::create_dir(temp.path().join("other")).unwrap();
+        fs::rename(temp.path().join("a/b"), temp.path().join("moved")).unwrap();
+        symlink("../other", temp.path().join("a/b")).unwrap();
+
+        fs::write(opened.entry("file"), "").unwrap();
+        assert!(temp.path().join("moved/file").exists());
+    }
+
+    #[test]
+    fn below_stays_inside() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::create_dir(temp.path().join("inner")).unwrap();
+        symlink("inner", temp.path().join("link")).unwrap();
+        let top = Directory::open(temp.path()).unwrap();
+
+        top.below(Path::new("inner")).unwrap();
+        Directory::open(&temp.path().join("link")).unwrap();
+        for path in ["link", "..", "inner/..", "/"] {
+            assert!(top.below(Path::new(path)).is_err(), "{path}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Paths that lead to a directory through its open descriptor, and their names in messages.
+//!
+//! Root reaches a volume in this way if another user could replace its directory. The descriptor
+//! stays open until the process exits, so there is one for each such volume that it has used.
+
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use parking_lot::RwLock;
+
+const PREFIX: &str = "/proc/self/fd/";
+
+struct Pin {
+    descriptor: OwnedFd,
+    /// The device and inode numbers of the directory.
+    identity: (u64, u64),
+    name: PathBuf,
+}
+
+impl Pin {
+    fn path(&self) -> String {
+        format!("{PREFIX}{}", self.descriptor.as_raw_fd())
+    }
+}
+
+static PINS: RwLock<Vec<Pin>> = RwLock::new(Vec::new());
+
+/// Returns a path that leads to the open directory for as long as this process runs.
+pub(crate) fn pin_directory(descriptor: OwnedFd, identity: (u64, u64), name: &Path) -> PathBuf {
+    let mut pins = PINS.write();
+    if let Some(known) = pins.iter().find(|pin| pin.identity == identity) {
+        return known.path().into();
+    }
+    let pin = Pin { descriptor, identity, name: name.to_owned() };
+    let path = pin.path().into();
+    pins.push(pin);
+    path
+}
+
+/// Returns the form of `path` that the user and other processes know.
+pub(crate) fn named_path(path: &Path) -> PathBuf {
+    let named = PINS.read().iter().find_map(|pin| {
+        let below = path.strip_prefix(pin.path()).ok()?;
+        Some(pin.name.iter().chain(below).collect())
+    });
+    named.unwrap_or_else(|| path.to_owned())
+}
+
+/// Like [`named_path`], for the paths in a message of the operating system or of a library.
+pub(super) fn with_named_paths(text: String) -> String {
+    if !text.contains(PREFIX) {
+        return text;
+    }
+    let mut parts = text.split(PREFIX);
+    let mut named = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        let path = format!("{PREFIX}{}", &part[..part.len() - rest.len()]);
+        named.push_str(&named_path(Path::new(&path)).to_string_lossy());
+        named.push_str(rest);
+    }
+    named
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pinned_paths_are_shown_by_name() {
+        let directory = std::fs::File::open("/").unwrap();
+        let pinned = pin_directory(directory.into(), (0, 0), Path::new("/home/ann/volume"));
+        assert_eq!(named_path(&pinned).as_os_str(), "/home/ann/volume");
+        assert_eq!(named_path(&pinned.join("lock")).as_os_str(), "/home/ann/volume/lock");
+
+        let pinned = pinned.display();
+        let text = with_named_paths(format!("{pinned}/lock and {pinned}0000/lock"));
+        assert_eq!(text, format!("/home/ann/volume/lock and {pinned}0000/lock"));
+    }
+}

@@ -1,0 +1,165 @@
+//! Decides whose volume a directory is.
+//!
+//! Whoever can change a volume's directory chooses the commands that its process runs, and the files
+//! that it writes. So a process uses only a volume of its own user, or of root. The owner is that of
+//! the opened directory. If another user could replace that, root keeps it open and uses a path
+//! through the descriptor, so that the decision stays true.
+
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::process::geteuid;
+
+use super::identity::{Identity, not_a_volume};
+use crate::runtime::{Directory, Mount, is_replaceable};
+use crate::types::error::{Error, Result, failed, usage};
+use crate::types::{Suggestion, named_path, pin_directory, printable};
+
+/// The entries whose owner shows who has created or run the volume.
+const TELLING_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
+
+pub(crate) enum Ownership {
+    /// This process may use the volume, by this path.
+    Own(PathBuf),
+    /// It belongs to the user with this id.
+    Other(u32),
+}
+
+/// Returns a user's name, or else `user ID`.
+pub(crate) fn user_name(uid: u32) -> String {
+    match nix::unistd::User::from_uid(uid.into()) {
+        Ok(Some(user)) => format!("user {} ({uid})", printable(&user.name)),
+        _ => format!("user {uid}"),
+    }
+}
+
+fn shown(dir: &Path) -> String {
+    printable(&dir.to_string_lossy())
+}
+
+fn cannot_open(dir: &Path, error: io::Error) -> Error {
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => not_a_volume(dir),
+        _ => failed(format!("{}: {error}", shown(dir))),
+    }
+}
+
+/// Returns the user who has mounted the FUSE filesystem on `device`. It shows whichever owners that
+/// user likes.
+fn fuse_user(device: u64) -> Option<u32> {
+    let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    let mount = Mount::all().ok()?.into_iter().find(|mount| mount.device == device)?;
+    mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != 0)
+}
+
+/// Returns the owners of the entries that tell, with their names. Unreadable ones are left out.
+fn entry_owners(directory: &Directory) -> impl Iterator<Item = (&'static str, u32)> {
+    let owner = |name| Some((name, directory.entry(name).symlink_metadata().ok()?.uid()));
+    TELLING_ENTRIES.into_iter().filter_map(owner)
+}
+
+fn hand_to_root(dir: &Path) -> Suggestion {
+    Suggestion::program("chown -R root").path(dir)
+}
+
+/// Decides whose the existing directory `dir` is.
+///
+/// # Errors
+/// `NotFound` if it is missing; `Usage` if two users control it.
+pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
+    let directory = Directory::open(dir).map_err(|error| cannot_open(dir, error))?;
+    let found = rustix::fs::fstat(&directory).map_err(|errno| cannot_open(dir, errno.into()))?;
+    let caller = geteuid().as_raw();
+    let is_trusted = |user: u32| user == caller || user == 0;
+    let owner = fuse_user(found.st_dev).filter(|user| !is_trusted(*user)).unwrap_or(found.st_uid);
+
+    if !is_trusted(owner) {
+        if caller == 0
+            && owner == found.st_uid
+            && entry_owners(&directory).any(|(_, user)| user == 0)
+        {
+            return Err(usage(format!(
+                "root has been running the volume {}, but its directory belongs to {}, who could \
+                 make root run any command\nhint: check its cairn.toml, and run {}; or give that \
+                 user the volume and its backends, with {}",
+                shown(dir),
+                user_name(owner),
+                hand_to_root(dir),
+                Suggestion::program("chown -R").arg(owner).path(dir)
+            )));
+        }
+        return Ok(Ownership::Other(owner));
+    }
+    if let Some((name, user)) = entry_owners(&directory).find(|(_, user)| !is_trusted(*user)) {
+        return Err(usage(format!(
+            "`{name}` in the volume {} belongs to {}, who could make it run any command\n\
+             hint: check its cairn.toml, and run {}",
+            shown(dir),
+            user_name(user),
+            Suggestion::program("chown -R").arg(caller).path(dir)
+        )));
+    }
+    if caller != 0 {
+        return Ok(Ownership::Own(dir.to_owned()));
+    }
+
+    if found.st_mode & 0o022 != 0 && Identity::exists(&directory.itself()) {
+        return Err(usage(format!(
+            "other users can write to the volume {}, and could make root run any command\n\
+             hint: check its cairn.toml, and run {}; if its filesystem has no permissions, mount \
+             that with umask=077",
+            shown(dir),
+            Suggestion::program("chmod 700").path(dir)
+        )));
+    }
+    if !is_replaceable(dir) {
+        return Ok(Ownership::Own(dir.to_owned()));
+    }
+    let name = std::path::absolute(dir).map_err(failed)?;
+    Ok(Ownership::Own(pin_directory(directory.into(), (found.st_dev, found.st_ino), &name)))
+}
+
+/// Returns the error for a volume of another user.
+pub(crate) fn foreign_volume(dir: &Path, owner: u32) -> Error {
+    let problem = format!("{} belongs to {}", shown(dir), user_name(owner));
+    if !geteuid().is_root() {
+        return failed(problem).with_hint("run this command as that user");
+    }
+    usage(problem).with_hint(format!(
+        "run this command as that user, or hand the directory over with {}",
+        hand_to_root(dir)
+    ))
+}
+
+/// Returns the path by which this process may use the volume in `dir`, and fails for another user's.
+pub(crate) fn own_volume(dir: &Path) -> Result<PathBuf> {
+    match ownership(dir)? {
+        Ownership::Own(path) => Ok(path),
+        Ownership::Other(owner) => Err(foreign_volume(dir, owner)),
+    }
+}
+
+/// Like [`own_volume`], for a directory that may be missing. If another user could take its name
+/// first, root creates it now.
+pub(crate) fn own_new_volume(dir: &Path) -> Result<PathBuf> {
+    if geteuid().is_root() && is_replaceable(dir) {
+        Directory::create_all(dir, 0o700)
+            .map_err(|error| failed(format!("{}: {error}", shown(dir))))?;
+    } else if !dir.is_dir() {
+        return Ok(dir.to_owned());
+    }
+    own_volume(dir)
+}
+
+/// Returns the status's warning about a volume of root in a directory that another user controls.
+pub(crate) fn replaceable_warning(dir: &Path) -> Option<String> {
+    let named = named_path(dir);
+    (named != dir).then(|| {
+        format!(
+            "another user can rename or hide the volume folder {}, which would stop its next \
+             mount; move it to a directory that only root can change, such as /var/lib/cairn",
+            shown(&named)
+        )
+    })
+}
