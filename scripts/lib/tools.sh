@@ -204,6 +204,7 @@ gate_tools() {
     conda_server minio minio-server=2025.01.20.14.49.07
     conda_server garage garage=2.2.0
     conda_server old-kubo kubo=0.40
+    conda_server etcd etcd=3.4.16
     if command -v micromamba >/dev/null || [ -x "$target/tools/bin/minio" ]; then
         [ -L "$target/tools/bin/minio" ] || plan 'links to MinIO and Kubo' link_s3_and_kubo
         PATH=$target/tools/bin:$PATH

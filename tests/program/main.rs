@@ -18,4 +18,5 @@ mod posix;
 mod release;
 mod replication;
 mod resources;
+mod rights;
 mod workloads;

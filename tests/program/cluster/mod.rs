@@ -14,6 +14,7 @@ mod keys;
 mod machines;
 mod network;
 mod nodes;
+mod security;
 mod site;
 mod voters;
 mod writers;

@@ -206,6 +206,29 @@ fn responses_to_tokens_stay_out_of_shared_caches() {
 }
 
 #[test]
+fn gateway_token_changes_nothing() {
+    let world = World::mountable();
+    let volume = world.volume(&["a"], POLICY);
+    let mount = volume.mount();
+    fs::write(mount.path("f"), "f").unwrap();
+    fs::write(mount.path("private"), "private").unwrap();
+    chmod(&mount.path("private"), 0o600);
+    fs::write(world.path("tokens"), "admin 0123456789abcdef\n").unwrap();
+    chmod(&world.path("tokens"), 0o600);
+    let server = gateway(&volume, &["--tokens", &world.text("tokens")]);
+    let token = [("authorization", "Bearer 0123456789abcdef")];
+
+    for path in ["/files/f".to_owned(), format!("/ipfs/{}", cid(&mount, "f"))] {
+        for method in [Method::PUT, Method::POST, Method::PATCH, Method::DELETE] {
+            assert_eq!(server.ask(method, &path, &token, "new").0, 405, "{path}");
+        }
+        assert_eq!(server.get_with(&path, &token).2, b"f");
+        assert_eq!(server.get(&path).0, 401);
+    }
+    assert!(server.get_with("/files/private", &token).0 >= 400);
+}
+
+#[test]
 fn node_without_tokens_serves_only_its_user() {
     let world = shared_world();
     for (options, expected) in [(&[][..], 403), (&["--insecure"], 200)] {
