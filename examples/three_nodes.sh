@@ -10,13 +10,18 @@ finish() {
     for node in a b c; do
         "$cairn" umount "$work/$node" >/dev/null 2>&1 || fusermount3 -quz "$work/$node" || true
     done
-    kill "$etcd"
-    wait "$etcd" || true
+    kill -KILL "${etcd[@]}"
+    wait "${etcd[@]}" 2>/dev/null || true
     rm -rf --one-file-system "$work"
 }
 
-free_address() {
-    python3 -c 'import socket; s = socket.create_server(("127.0.0.1", 0)); print("%s:%d" % s.getsockname())'
+# Prints the three machines as NAME=ADDRESS:PORT:PEER_PORT, with ports that are free.
+machines() {
+    python3 -c '
+import socket
+held = [socket.create_server(("127.0.0.1", 0)) for _ in range(6)]
+for name in "abc":
+    print("%s=127.0.0.1:%d:%d" % (name, *(held.pop().getsockname()[1] for _ in range(2))))'
 }
 
 retry() {
@@ -27,11 +32,10 @@ retry() {
     done
 }
 
-# On real machines, each runs this command and an etcd member, and node= defaults to the host name.
+# On real machines, each runs this command and an etcd member. mount.sh adds -o nosuid,nodev.
 start() {
     mkdir -p "$work/$1"
-    "$cairn" mount "$work/$1" --volume "$work/$1.volume" --store "$work/$1.store" \
-        --cluster "etcd://$client/lab?node=$1"
+    CAIRN=$cairn sh "$work/certs/$1/mount.sh" "$work/$1" --volume "$work/$1.volume" --store "$work/$1.store"
 }
 
 # Writes a file on whichever node leads, and sets $leader.
@@ -41,14 +45,15 @@ write() {
     done
 }
 
-client=$(free_address)
-peer=http://$(free_address)
-etcd --name one --data-dir "$work/etcd" --initial-cluster "one=$peer" \
-    --listen-client-urls "http://$client" --advertise-client-urls "http://$client" \
-    --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" >"$work/etcd.log" 2>&1 &
-etcd=$!
+mapfile -t hosts < <(machines)
+"$cairn" cluster certs --dir "$work/certs" --name lab --in-place "${hosts[@]}"
+etcd=()
+for node in a b c; do
+    sh -ac '. "$0"; exec etcd' "$work/certs/$node/etcd.env" >"$work/$node.etcd.log" 2>&1 &
+    etcd+=($!)
+done
 trap finish EXIT
-retry etcdctl --endpoints "$client" endpoint health
+retry sh "$work/certs/a/etcdctl.sh" endpoint health
 
 for node in a b c; do start "$node"; done
 retry "$cairn" cluster status "$work/a" --check
