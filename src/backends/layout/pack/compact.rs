@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend};
+use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, local};
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
@@ -163,10 +163,16 @@ impl PackBackend {
         if head.retired.len() >= RETIRED_MAX {
             return Ok(VecDeque::new());
         }
+        let dead_blocks = self.index.dead_blocks();
+        let counted = tokio::task::spawn_blocking(move || dead_blocks.count()).await;
+        let counted = counted.map_err(std::io::Error::other).flatten();
+        let counted = counted.map_err(|error| local(&error))?;
+
         let target = self.limits.pack as u64;
         let [mut unused, mut worn, mut small] = [target; 3].map(Groups::new);
         let is_outdated = self.encoding.outdated();
         for (name, bytes) in self.index.sizes() {
+            let blocks = counted.get(&name).copied().unwrap_or_default();
             let name = name.to_string();
             if head.retired.contains_key(&name) {
                 continue;
@@ -175,8 +181,10 @@ impl PackBackend {
             let gone = dead.get(&name).map_or(0, BTreeSet::len) as u64;
             if rows > 0 && gone == rows {
                 unused.add(name, 0);
-            } else if gone * 2 > rows || is_outdated(&name) {
-                worn.add(name, bytes / rows.max(1) * rows.saturating_sub(gone));
+            } else if blocks.dead * 2 > blocks.all || is_outdated(&name) {
+                // The dead blocks take their share of the label, and may be compressed.
+                let dead_bytes = (bytes * blocks.dead).checked_div(blocks.all).unwrap_or(0);
+                worn.add(name, bytes.saturating_sub(dead_bytes));
             } else if bytes < target / SMALL_PACK_DIVISOR
                 && rows * 2 < BLOCKS_MAX as u64
                 && merges_small

@@ -5,6 +5,7 @@
 //! unreadable or incomplete is discarded, and rebuilt from its copy on the backend (`stored`) and
 //! from the labels.
 
+mod dead_bytes;
 mod directory;
 mod export;
 mod object;

@@ -1,0 +1,64 @@
+//! Counts the bytes of the dead blocks in each pack.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use super::runs::{Entry, Key, Run};
+use super::{Bits, Index};
+
+/// The lengths of a pack's blocks, before any compression.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::backends::layout::pack) struct PackBytes {
+    pub all: u64,
+    pub dead: u64,
+}
+
+struct WornPack {
+    name: Arc<str>,
+    dead: Bits,
+    bytes: PackBytes,
+}
+
+/// The packs that have dead blocks, with the parts of the index that hold their rows.
+pub(in crate::backends::layout::pack) struct DeadBlocks {
+    packs: HashMap<u32, WornPack>,
+    fresh: Vec<Entry>,
+    runs: Vec<Arc<Run>>,
+}
+
+impl Index {
+    pub(in crate::backends::layout::pack) fn dead_blocks(&self) -> DeadBlocks {
+        let state = self.state.read();
+        let mut packs = HashMap::new();
+        for (name, dead) in &state.dead {
+            let Some(pack) = state.packs.get(name) else { continue };
+            let bytes = PackBytes { all: pack.blocks, dead: 0 };
+            let worn = WornPack { name: Arc::clone(&pack.name), dead: dead.clone(), bytes };
+            packs.insert(pack.number, worn);
+        }
+
+        let oldest = packs.keys().min().copied().unwrap_or(u32::MAX);
+        DeadBlocks {
+            fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),
+            runs: state.runs.iter().filter(|run| run.newest_pack >= oldest).cloned().collect(),
+            packs,
+        }
+    }
+}
+
+impl DeadBlocks {
+    /// Scans whole runs, so it holds no lock of the index.
+    pub fn count(mut self) -> io::Result<HashMap<Arc<str>, PackBytes>> {
+        let on_disk = self.runs.iter().flat_map(|run| run.from(Key::FIRST));
+        for entry in self.fresh.iter().copied().map(Ok).chain(on_disk) {
+            let entry = entry?;
+            if let Some(pack) = self.packs.get_mut(&entry.pack)
+                && pack.dead.has(entry.position)
+            {
+                pack.bytes.dead += u64::from(entry.len);
+            }
+        }
+        Ok(self.packs.into_values().map(|pack| (pack.name, pack.bytes)).collect())
+    }
+}
