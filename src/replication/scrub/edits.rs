@@ -26,6 +26,17 @@ pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) ->
     })
 }
 
+/// Returns whether the edit that made `root` must be read back whole, although `old` is verified.
+///
+/// Each edit renews the time of verification. So that a busy file is still read whole about once per
+/// scrub period, that is left to a chance that grows with the time in between. The digest stands in for
+/// a random number, so that the upload and the verification agree.
+pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &CopyRecord) -> bool {
+    let digest = root.hash().digest().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
+    let chance = f64::from(digest) / f64::from(u32::MAX);
+    shared.machine.options().scrub_period.mul_f64(chance) <= apart(old.at, shared.clock.now())
+}
+
 fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<Option<Cid>> {
     let places = shared.registry.places();
     let counts = |copy: &CopyRecord| matches!(places.standing(copy), Some((_, Standing::Good)));
@@ -43,11 +54,9 @@ fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<O
         if old.state != CopyState::Verified {
             continue;
         }
-        // Each edit renews the time of verification. So that a busy file is still read whole about
-        // once per scrub period, that is left to a chance that grows with the time in between.
         let age = apart(old.at, shared.clock.now());
-        let is_scrub_due = options.scrub_period.mul_f64(fastrand::f64()) <= age;
-        return Ok((counts(&old) && age <= options.proof_age && !is_scrub_due).then_some(ancestor));
+        let is_recent = age <= options.proof_age && !is_scrub_due(shared, root, &old);
+        return Ok((counts(&old) && is_recent).then_some(ancestor));
     }
     Ok(None)
 }

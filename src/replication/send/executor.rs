@@ -26,6 +26,7 @@ use crate::replication::machine::{
 };
 use crate::replication::notifier::Notifier;
 use crate::replication::scrub::audit::audit;
+use crate::replication::scrub::edits::is_scrub_due;
 use crate::replication::scrub::edits::verified_blocks;
 use crate::replication::scrub::read_back::read_back;
 use crate::replication::scrub::verifier;
@@ -351,6 +352,7 @@ fn are_skipped_verified(
             let load = |node: &Cid| shared.fetcher.here(node).ok().flatten();
             return Ok(matches!(locations.standing(&copy), Some((_, Standing::Good)))
                 && copy.state == CopyState::Verified
+                && !is_scrub_due(shared, root, &copy)
                 && shared.evidence.covers(id, &ancestor, skipped, load));
         }
     }

@@ -114,6 +114,9 @@ impl ContentBuilder {
         };
         // The unchanged parts are local only if the base content was.
         let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
+        let base_verified_at = base.as_ref().and_then(|(_, base)| {
+            base.good_copies().find(|copy| copy.backend.is_local()).map(|copy| copy.at)
+        });
         let old =
             base.map(|(root, base)| Link { cid: root, size: original_size, tsize: base.tsize });
         let metrics = telemetry::metrics();
@@ -139,6 +142,16 @@ impl ContentBuilder {
             (Some(rebuilt.root), rebuilt.blocks, holes)
         };
         let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
+
+        // The leaves that stay were not read, so the scrub must still come to them in time.
+        let mut content =
+            ContentRecord { holes, ..self.new_record(numbers.clone(), &link, count, whole, "") };
+        let old_leaves = original_size.min(size).div_ceil(profile.chunk_size.into());
+        let keeps_leaves = (changes.leaves.range(..old_leaves).count() as u64) < old_leaves;
+        if let Some(at) = base_verified_at.filter(|_| keeps_leaves) {
+            content.copies.iter_mut().for_each(|copy| copy.at = at);
+        }
+
         let commit = ContentCommit {
             shared: false,
             ino,
@@ -146,7 +159,7 @@ impl ContentBuilder {
             root: root.map(|root| root.cid),
             // Content that is not fully local has no replica yet.
             enqueue: self.wants_copies(&numbers) || !whole,
-            record: ContentRecord { holes, ..self.new_record(numbers, &link, count, whole, "") },
+            record: content,
             size,
             mtime: record.mtime,
         };

@@ -485,3 +485,27 @@ fn pause_and_cancel_survive_kill() {
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
 }
+
+#[test]
+fn edit_does_not_date_the_old_leaves_as_verified() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1");
+    let mount = volume.mount();
+    let verified_at = |name: &str| {
+        volume.cairn(&["sync"]).ok();
+        status(&mount, name)["copies"][0]["at"].as_str().unwrap().to_owned()
+    };
+    fs::write(mount.path("mailbox"), vec![1; 3 << 20]).unwrap();
+    let before = verified_at("mailbox");
+
+    let mut round = 0;
+    wait_until("a new file has a later date", || {
+        round += 1;
+        fs::write(mount.path("clock"), format!("{round:2000}")).unwrap();
+        verified_at("clock") != before
+    });
+    let file = fs::File::options().write(true).open(mount.path("mailbox")).unwrap();
+    file.write_all_at(b"a new line", 3 << 20).unwrap();
+    drop(file);
+    assert_eq!(verified_at("mailbox"), before);
+}
