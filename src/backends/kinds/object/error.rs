@@ -92,6 +92,18 @@ impl Failure {
         failure
     }
 
+    /// Returns whether the same request may succeed at once. A delay that the store asks for is left to
+    /// the caller.
+    pub fn is_passing(&self) -> bool {
+        match self.what {
+            Cause::Status(500 | 502..=504, _) => {
+                self.retry_after_ms.is_none() && self.kind() != ErrorKind::Full
+            }
+            Cause::NoAnswer(TransportFailure::Broken) | Cause::Short => true,
+            _ => false,
+        }
+    }
+
     pub fn is_archived(&self) -> bool {
         let Cause::Status(_, code) = &self.what else { return false };
         matches!(code.as_str(), ARCHIVED | "BlobArchived" | "BlobBeingRehydrated")

@@ -1,11 +1,12 @@
 //! The HTTP transport that opendal uses to reach a store.
 //!
 //! Using Cairn's own client preserves details that opendal drops: the HTTP status with the store's
-//! error code, the `Retry-After` delay, and the reason a connection failed. A request whose
-//! connection breaks before a response arrives is retried once, on a new connection. Responses are
-//! buffered in memory, up to a size limit.
+//! error code, the `Retry-After` delay, and the reason a connection failed. A request that
+//! meets a server error or a broken connection is sent again, so that it does not fail the many others
+//! of its call. Responses are buffered in memory, up to a size limit.
 
 pub(crate) mod checksums;
+mod concurrency;
 mod servers;
 
 use std::path::Path;
@@ -18,9 +19,9 @@ use http::request::Parts;
 use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator};
 use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, Url};
-use tokio::sync::Semaphore;
 
 use self::checksums::{CONTENT_MD5, Checksums};
+use self::concurrency::Concurrency;
 use super::error::{ARCHIVED, Cause, Failure};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
@@ -31,8 +32,10 @@ use crate::runtime::progress::{self, Transfer};
 use crate::runtime::{TransferWindow, buffers};
 use crate::types::error::Result;
 
-/// Maximum number of in-flight requests per backend.
-const REQUESTS: usize = 32;
+/// With this many, a server that fails one request in 20 fails one in three million for good.
+const ATTEMPTS: u32 = 5;
+/// The longest pause before the second attempt. It doubles for each further one.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// The uploads in flight should end within this time. Smaller ones than `BULK_BYTES` never wait.
 const UPLOAD_TIME: Duration = Duration::from_secs(10);
 const BULK_BYTES: u64 = 256 << 10;
@@ -53,7 +56,7 @@ pub(crate) struct Transport {
     /// Opens a connection for each request.
     unpooled: Arc<LazyClient>,
     queues: SendQueues,
-    turns: Arc<Semaphore>,
+    concurrency: Arc<Concurrency>,
     uploads: Arc<TransferWindow>,
     pub checksums: Arc<Checksums>,
     pub notices: Arc<Notices>,
@@ -69,12 +72,11 @@ impl Transport {
         let client = client::client(ca, is_loopback, &queues)?;
         let builder = queues.attach(client::builder(ca, is_loopback)?).pool_max_idle_per_host(0);
         let unpooled = Arc::new(LazyClient::new(Box::new(move || builder.build().ok())));
-        let turns = Arc::new(Semaphore::new(REQUESTS));
         Ok(Self {
             client,
             unpooled,
             queues,
-            turns,
+            concurrency: Arc::default(),
             uploads: TransferWindow::new(UPLOAD_TIME),
             checksums: Arc::default(),
             notices: Arc::default(),
@@ -114,8 +116,45 @@ impl Transport {
         Ok(response)
     }
 
+    /// Sends a request until it gets a result that a repetition would not change. Callers allow for a
+    /// conditional write whose earlier attempt has succeeded.
     async fn exchange(
         &self,
+        parts: &Parts,
+        body: &Bytes,
+    ) -> Result<http::Response<Bytes>, Failure> {
+        let mut client = &self.client;
+        for attempt in 1..ATTEMPTS {
+            let failure = match self.attempt(client, parts, body).await {
+                Err(failure) if self.is_worth_repeating(&failure) => failure,
+                result => return result,
+            };
+            tracing::debug!(%failure, attempt, "repeating a request");
+
+            // A server may close the connection after a response without announcing it (MinIO and
+            // s3s-fs do so when they reject a request before reading the body), and the next request
+            // is then lost. Other connections in the pool may be in the same state.
+            if attempt == 1 && failure.what == Cause::NoAnswer(TransportFailure::Broken) {
+                client = Option::as_ref(&self.unpooled).unwrap_or(&self.client);
+                continue;
+            }
+            client = &self.client;
+            let longest = FIRST_PAUSE * (1 << (attempt - 1));
+            tokio::time::sleep(longest.mul_f64(fastrand::f64().midpoint(1.0))).await;
+        }
+        self.attempt(client, parts, body).await
+    }
+
+    fn is_worth_repeating(&self, failure: &Failure) -> bool {
+        match failure.what {
+            Cause::NoAnswer(TransportFailure::Refused) => self.concurrency.has_responded_recently(),
+            _ => failure.is_passing(),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        client: &Client,
         parts: &Parts,
         body: &Bytes,
     ) -> Result<http::Response<Bytes>, Failure> {
@@ -123,11 +162,9 @@ impl Transport {
         let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
         let is_head = parts.method == Method::HEAD;
         let body = checksums::as_sent(body);
-        let send = |client: &Client| {
-            let sent = client.request(parts.method.clone(), url.clone());
-            let sent = sent.headers(parts.headers.clone());
-            self.queues.send(if body.is_empty() { sent } else { sent.body(body.clone()) })
-        };
+        let request = client.request(parts.method.clone(), url).headers(parts.headers.clone());
+        let request = if body.is_empty() { request } else { request.body(body.clone()) };
+
         let priority = Priority::current();
         let bytes = body.len() as u64;
         let slot = if priority == Priority::Bulk && bytes >= BULK_BYTES {
@@ -137,22 +174,17 @@ impl Transport {
             self.uploads.admit_now(bytes)
         };
         admit_request().await;
-        let _turn = match priority {
+        let _permit = match priority {
             Priority::Urgent => None,
-            _ => Some(self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?),
+            _ => Some(self.concurrency.acquire().await.map_err(|error| unsent(error.to_string()))?),
         };
-        let mut answer = send(&self.client).await.map_err(Failure::of_sending);
-        if answer
-            .as_ref()
-            .is_err_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
-        {
-            // A server may close the connection after a response without announcing it (MinIO and
-            // s3s-fs do so when they reject a request before reading the body), and the next request
-            // is then lost. All our requests are idempotent, so retry once. Other connections in the
-            // pool may be in the same state.
-            admit_request().await;
-            let client = Option::as_ref(&self.unpooled).unwrap_or(&self.client);
-            answer = send(client).await.map_err(Failure::of_sending);
+
+        let answer = self.queues.send(request).await.map_err(Failure::of_sending);
+        match &answer {
+            Ok(answer) if !matches!(answer.status().as_u16(), 429 | 503) => {
+                self.concurrency.note_response();
+            }
+            _ => self.concurrency.note_refusal(),
         }
         let answer = answer?;
         let status = answer.status();
@@ -280,9 +312,9 @@ mod tests {
         format!("http://{address}/b/key")
     }
 
-    /// Serves the same response to the first attempt and to the retry.
+    /// Serves the same response to every attempt.
     async fn once(answer: &'static [u8], abort: bool) -> String {
-        each(vec![answer, answer], abort).await
+        each(vec![answer; ATTEMPTS as usize], abort).await
     }
 
     async fn ask(url: &str) -> Result<Bytes, Failure> {
@@ -315,11 +347,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unanswered_request_is_resent_once() {
+    async fn request_is_repeated_after_passing_failures() {
         let whole = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole".as_slice();
-        assert_eq!(ask(&each(vec![b"", whole], false).await).await.unwrap(), "whole");
-        let never = each(vec![b"", b"", whole], false).await;
+        let error = b"HTTP/1.1 500 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+        let busy = b"HTTP/1.1 503 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+        let short = b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort";
+        let url = each(vec![b"", error, busy, short, whole], false).await;
+        assert_eq!(ask(&url).await.unwrap(), "whole");
+
+        let never = each(vec![b"", b"", b"", b"", b"", whole], false).await;
         assert_eq!(fails(&never).await, Cause::NoAnswer(TransportFailure::Broken));
+        let full = b"HTTP/1.1 507 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+        let url = each(vec![full, whole], false).await;
+        assert_eq!(fails(&url).await, Cause::Status(507, String::new()));
     }
 
     #[tokio::test]

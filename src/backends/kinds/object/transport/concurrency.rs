@@ -1,0 +1,127 @@
+//! Limits the requests in flight, and lowers the limit when the server refuses some.
+//!
+//! Hosted servers allow as few as ten connections. As in TCP's congestion control, the limit falls
+//! quickly and rises slowly.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{AcquireError, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+const MAX_REQUESTS: usize = 32;
+const MIN_REQUESTS: usize = 2;
+/// The limit rises by one after this many times as many responses.
+const ROUNDS_PER_STEP: usize = 4;
+/// For this long after a response, a refused connection does not mean that the server is down.
+const RECENT: Duration = Duration::from_secs(2);
+
+struct State {
+    limit: usize,
+    in_flight: usize,
+    /// Permits in use that must not return, because the limit has fallen.
+    excess: usize,
+    responses: usize,
+    last_response: Option<Instant>,
+}
+
+pub(super) struct Concurrency {
+    permits: Semaphore,
+    state: Mutex<State>,
+}
+
+/// Counts one request as in flight.
+pub(super) struct Permit<'c> {
+    concurrency: &'c Concurrency,
+    permit: Option<SemaphorePermit<'c>>,
+}
+
+impl Default for Concurrency {
+    fn default() -> Self {
+        let state = State {
+            limit: MAX_REQUESTS,
+            in_flight: 0,
+            excess: 0,
+            responses: 0,
+            last_response: None,
+        };
+        Self { permits: Semaphore::new(MAX_REQUESTS), state: Mutex::new(state) }
+    }
+}
+
+impl Concurrency {
+    pub async fn acquire(&self) -> Result<Permit<'_>, AcquireError> {
+        let permit = self.permits.acquire().await?;
+        self.state.lock().in_flight += 1;
+        Ok(Permit { concurrency: self, permit: Some(permit) })
+    }
+
+    pub fn has_responded_recently(&self) -> bool {
+        self.state.lock().last_response.is_some_and(|at| at.elapsed() < RECENT)
+    }
+
+    pub fn note_response(&self) {
+        let mut state = self.state.lock();
+        state.last_response = Some(Instant::now());
+        state.responses += 1;
+        if state.limit == MAX_REQUESTS || state.responses < ROUNDS_PER_STEP * state.limit {
+            return;
+        }
+
+        state.responses = 0;
+        state.limit += 1;
+        match state.excess {
+            0 => self.permits.add_permits(1),
+            _ => state.excess -= 1,
+        }
+    }
+
+    /// Lowers the limit to the number of other requests in flight. One that fails almost alone says
+    /// nothing about their number.
+    pub fn note_refusal(&self) {
+        let mut state = self.state.lock();
+        let others = state.in_flight.saturating_sub(1);
+        if others < MIN_REQUESTS || others >= state.limit {
+            return;
+        }
+
+        let surplus = state.limit - others;
+        state.excess += surplus - self.permits.forget_permits(surplus);
+        state.limit = others;
+        state.responses = 0;
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        let mut state = self.concurrency.state.lock();
+        state.in_flight -= 1;
+        if let Some(permit) = self.permit.take().filter(|_| state.excess > 0) {
+            state.excess -= 1;
+            permit.forget();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn limit_falls_to_what_the_server_accepts_and_recovers() {
+        let concurrency = Concurrency::default();
+        let mut permits = Vec::new();
+        for _ in 0..20 {
+            permits.push(concurrency.acquire().await.unwrap());
+        }
+        while permits.len() > 10 {
+            concurrency.note_refusal();
+            permits.pop();
+        }
+        drop(permits);
+        assert_eq!(concurrency.permits.available_permits(), 10);
+
+        (0..10_000).for_each(|_| concurrency.note_response());
+        assert_eq!(concurrency.permits.available_permits(), MAX_REQUESTS);
+    }
+}
