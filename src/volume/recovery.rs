@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::whole::{Gaps, Wanted, Wholeness};
-use super::backend::connect::{PACK_INDEX_DIR, open_backend, open_backend_with};
+use super::backend::connect::{PACK_INDEX_DIR, open_reader};
 use super::backend::keys::{self, Ask};
 use super::create::write_settings;
 use super::handle::Volume;
@@ -30,9 +30,9 @@ use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
-    BlockCheck, NamedFiles, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Unsent,
-    Version, VolumeSummary, choose_volume, load_newest, recover_events, remove_unsent, unreadable,
-    volumes_on_backend,
+    BlockCheck, NamedFiles, RecoverSource, Recovered, ReplicationError, Survey, Surveyed,
+    Unreadable, Unsent, Version, VolumeSummary, choose_volume, is_damage, load_newest,
+    recover_events, remove_unsent, unreadable, volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
@@ -93,7 +93,7 @@ pub(crate) fn open_readers(
     (dir, keys): (&Path, &KeyStore),
 ) -> Vec<(BackendId, Arc<dyn Backend>)> {
     let open = |spec: &BackendSpec| {
-        let opened = open_backend_with(&spec.read_only(), (dir, keys.clone()), None, false);
+        let opened = open_reader(spec, dir, keys.clone());
         match opened.and_then(|opened| opened.map_err(failed)) {
             Ok(backend) => Some((spec.id.clone(), backend)),
             Err(error) => {
@@ -217,6 +217,14 @@ fn not_found(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::NotFound, error.to_string())
 }
 
+/// A backend that fails has not shown that it lacks anything.
+fn cannot_load(error: ReplicationError) -> Error {
+    match error {
+        ReplicationError::Backend(_) if !is_damage(&error) => failed(error),
+        other => not_found(other),
+    }
+}
+
 /// A volume's backends, as found from the one that the user named.
 pub(super) struct Discovered {
     named: BackendSpec,
@@ -231,7 +239,7 @@ impl Discovered {
     pub fn from(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Self> {
         let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
         let named = unlock_source(named, dir, ask)?;
-        let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(|error| {
+        let backend = open_reader(&named, dir, KeyStore::of_volume(dir))?.map_err(|error| {
             failed(
                 wrong_source::explain_directory(&named, dir).unwrap_or_else(|| error.to_string()),
             )
@@ -239,13 +247,16 @@ impl Discovered {
         let bridge = Bridge::start(2).map_err(failed)?;
         let source = RecoverSource { backend, volume: options.volume_id };
         let volume = choose_volume(&source, &bridge).map_err(|error| {
+            if !matches!(error, ReplicationError::NoCheckpoint { .. }) {
+                return cannot_load(error);
+            }
             let is_empty =
                 volumes_on_backend(&source.backend, &bridge).is_ok_and(|all| all.is_empty());
             let backups = is_empty.then(|| wrong_source::explain_backups(&options.from)).flatten();
             not_found(backups.unwrap_or_else(|| error.to_string()))
         })?;
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
-        let mut survey = Survey { volume, bridge, backends: vec![first.map_err(not_found)?] };
+        let mut survey = Survey { volume, bridge, backends: vec![first.map_err(cannot_load)?] };
         for tombstone in survey.backends.iter().flat_map(|one| &one.heads.tombstone) {
             let remaining = &tombstone.remaining.backends;
             tracing::warn!(
@@ -305,7 +316,7 @@ fn load(
     found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
     let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
-    let loaded = loaded.map_err(not_found)?;
+    let loaded = loaded.map_err(cannot_load)?;
     let (backends, survey) = found.identify(&options.from, loaded.recovered.backends.clone())?;
     let Discovered { named, source, saved, .. } = found;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();

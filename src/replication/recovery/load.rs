@@ -213,6 +213,8 @@ pub(crate) fn load_newest(
                 }
                 return Ok(loaded);
             }
+            // The checkpoint may be intact, so an older one must not take its place.
+            Err(error @ ReplicationError::Backend(_)) if !is_damage(&error) => return Err(error),
             Err(error) => {
                 if is_damage(&error) {
                     newest_damaged = newest_damaged.max(head.manifest.sequence);

@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, refuse_overlap};
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, refuse_overlap, wrap};
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::types::error::{Result, failed, usage};
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
+
+/// How long a reader's call may make no progress.
+const READER_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Subdirectory of the volume folder that caches the pack indexes of the backends.
 pub(crate) const PACK_INDEX_DIR: &str = "places";
@@ -47,6 +50,16 @@ pub(crate) fn open_backend(
     create: bool,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     open_backend_with(spec, (volume, KeyStore::of_volume(volume)), mountpoint, create)
+}
+
+/// Opens a backend read-only, with the retries and the limits that a mount would give it.
+pub(crate) fn open_reader(
+    spec: &BackendSpec,
+    volume: &Path,
+    keys: KeyStore,
+) -> Result<Result<Arc<dyn Backend>, BackendError>> {
+    let opened = open_backend_with(&spec.read_only(), (volume, keys), None, false)?;
+    Ok(opened.map(|backend| wrap::for_spec(backend, READER_DEADLINE, spec)))
 }
 
 /// Like [`open_backend`], for a temporary folder that uses the keys of a volume.

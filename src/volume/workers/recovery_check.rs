@@ -24,7 +24,7 @@ use crate::replication::{
 };
 use crate::runtime::{Bridge, Clock, Next, Schedule, Worker, in_parallel};
 use crate::types::{BackendId, Cid, Timestamp, VolumeId};
-use crate::volume::backend::connect::open_backend_with;
+use crate::volume::backend::connect::open_reader;
 use crate::volume::backend::keys;
 use crate::volume::handle::Volume;
 
@@ -229,8 +229,7 @@ impl RecoveryCheck {
         let fresh = if opens_by_listing_everything(&spec.url) {
             Arc::clone(own)
         } else {
-            let folder = (scratch.path(), KeyStore::of_volume(&self.dir));
-            let opened = open_backend_with(&spec.read_only(), folder, None, false);
+            let opened = open_reader(spec, scratch.path(), KeyStore::of_volume(&self.dir));
             opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
         let look_for = |backend: &Arc<dyn Backend>, cid: Cid| -> Result<(), ReplicationError> {
