@@ -64,6 +64,7 @@ pub use self::kinds::pinning::PinningBackend;
 #[cfg(feature = "rclone")]
 pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub(crate) use self::kinds::s3::lock::{ObjectLock, Renewed};
+pub(crate) use self::kinds::webdav::rejections::forget_rejected_passwords;
 pub use self::layout::blocks::block_paths;
 pub(crate) use self::layout::pack::encoded::age_payload::{
     Identity as AgeIdentity, NewFile as NewAgeFile, Payload as AgePayload,

@@ -271,6 +271,7 @@ impl Operation for RecoverBackend {
         Context { volume, client, progress, .. }: Context<'_>,
     ) -> Result<RecoveredBackend> {
         let id = known_backend(volume, &self.id)?;
+        crate::backends::forget_rejected_passwords();
         volume.replicator.recover_backend(&id).map_err(|error| {
             let text = format!(
                 "backend `{id}` is unreachable: {error}; reconnect it and try again, or rebuild \

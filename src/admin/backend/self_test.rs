@@ -79,6 +79,7 @@ pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value, Failure>
 impl Operation for TestBackend {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<BackendTestReport> {
         let spec = BackendSpec::parse(&self.url, &[]).map_err(usage)?;
+        crate::backends::forget_rejected_passwords();
         let Some(known) =
             volume.registry.specs().into_iter().find(|one| one.is_same_backend(&spec))
         else {

@@ -10,6 +10,7 @@
 
 pub(crate) mod descriptor;
 mod propfind;
+pub(crate) mod rejections;
 pub(super) mod service;
 
 use std::sync::Arc;

@@ -30,6 +30,7 @@ use tokio::sync::Mutex as Turn;
 use uuid::Uuid;
 
 use super::propfind::{Resource, ends_with_error, inside, resources};
+use super::rejections::Login;
 use crate::backends::kinds::object::error::{Cause, Failure, status_of};
 
 /// Objects in this directory are written in place, without a temporary name.
@@ -61,6 +62,7 @@ struct Server {
     /// Percent-decoded root directory, with leading and trailing slashes.
     folder: String,
     secret: Option<HeaderValue>,
+    login: Option<Login>,
     is_read_only: bool,
     /// Directories known to exist. The lock is held while creating one, because Apache rejects one
     /// of two concurrent `MKCOL` requests.
@@ -94,7 +96,8 @@ impl Dav {
     pub fn new(host: &str, folder: &str, secret: Option<HeaderValue>, is_read_only: bool) -> Self {
         let folder = if folder.is_empty() { "/".to_owned() } else { format!("/{folder}/") };
         let host = host.trim_end_matches('/').to_owned();
-        Self(Arc::new(Server { host, folder, secret, is_read_only, made: Turn::default() }))
+        let login = secret.as_ref().map(|secret| Login::new(&format!("{host}{folder}"), secret));
+        Self(Arc::new(Server { host, folder, secret, login, is_read_only, made: Turn::default() }))
     }
 
     /// Returns the server path for a path relative to the backend root.
@@ -126,7 +129,25 @@ impl Dav {
     ) -> Result<Response<Buffer>> {
         let request = request.body(body);
         let request = request.map_err(|error| unexpected("no request").set_source(error))?;
-        ctx.http_transport().send(request).await
+        self.unless_paused(ctx.http_transport().send(request)).await
+    }
+
+    /// Makes a request, unless the server has rejected its password a short while ago.
+    async fn unless_paused<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let Some(login) = self.0.login else { return request.await };
+        if login.is_paused() {
+            let text = "(the same password is sent again only after some minutes, or by `cairn \
+                        backend recover`)";
+            return Err(Failure::new(Cause::Status(401, String::new()), text).into_library());
+        }
+
+        let response = request.await;
+        match &response {
+            Ok(_) => login.note_acceptance(),
+            Err(error) if status_of(error) == Some(401) => login.note_rejection(),
+            Err(_) => {}
+        }
+        response
     }
 
     async fn find(
@@ -355,7 +376,7 @@ impl oio::StreamRead for Call {
         }
         let request = request.body(Buffer::new());
         let request = request.map_err(|error| unexpected("no request").set_source(error))?;
-        let response = self.ctx.http_transport().fetch(request).await?;
+        let response = self.dav.unless_paused(self.ctx.http_transport().fetch(request)).await?;
         let found = RpRead::new(parse_into_metadata(&self.path, response.headers())?);
         Ok((found, Box::new(response.into_body())))
     }

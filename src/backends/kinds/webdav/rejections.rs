@@ -1,0 +1,60 @@
+//! Keeps a password that a server has rejected from being sent again for a while.
+//!
+//! Nextcloud blocks a whole address after ten failed logins in 30 minutes. The record belongs to the
+//! process, because a backend that is down is opened anew at each probe.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use http::HeaderValue;
+use parking_lot::Mutex;
+
+use crate::types::cid;
+
+const FIRST_PAUSE: Duration = Duration::from_mins(3);
+const LONGEST_PAUSE: Duration = Duration::from_mins(30);
+const MAX_RECORDS: usize = 256;
+
+struct Rejection {
+    at: Instant,
+    pause: Duration,
+}
+
+static REJECTIONS: Mutex<BTreeMap<Login, Rejection>> = Mutex::new(BTreeMap::new());
+
+/// The digest of a server's address and a secret.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Login([u8; 32]);
+
+impl Login {
+    pub fn new(server: &str, secret: &HeaderValue) -> Self {
+        Self(cid::sha256(&[server.as_bytes(), b" ", secret.as_bytes()].concat()))
+    }
+
+    pub fn is_paused(self) -> bool {
+        REJECTIONS.lock().get(&self).is_some_and(|last| last.at.elapsed() < last.pause)
+    }
+
+    pub fn note_rejection(self) {
+        let mut all = REJECTIONS.lock();
+        let pause = match all.get(&self) {
+            // This request was in flight together with the first.
+            Some(last) if last.at.elapsed() < last.pause => return,
+            Some(last) => LONGEST_PAUSE.min(2 * last.pause),
+            None => FIRST_PAUSE,
+        };
+        if all.len() >= MAX_RECORDS {
+            all.pop_first();
+        }
+        all.insert(self, Rejection { at: Instant::now(), pause });
+    }
+
+    pub fn note_acceptance(self) {
+        REJECTIONS.lock().remove(&self);
+    }
+}
+
+/// Lets every password be tried again, at the user's request.
+pub(crate) fn forget_rejected_passwords() {
+    REJECTIONS.lock().clear();
+}
