@@ -42,6 +42,9 @@ pub(crate) enum Condition {
     Unplugged,
     #[error("this volume lacks a key")]
     MissingKey,
+    /// The credentials are valid, and may still allow uploads.
+    #[error("the backend refuses deletions")]
+    DeletionRefused,
 }
 
 impl Condition {

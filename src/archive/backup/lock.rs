@@ -3,6 +3,7 @@
 //! A lock is an object named `MODE-MACHINE-PID-NONCE`. A process stores its lock and then lists the
 //! others, so of two conflicting processes at least one sees the other. Locks do not expire: a
 //! process that ended is detected on its own machine, and elsewhere needs `cairn backup unlock`.
+//! Where the keys allow no deletions, a second object that ends in `-released` cancels a lock.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
@@ -15,9 +16,11 @@ use rustix::process::{Pid, test_kill_process};
 use super::Progress;
 use super::error::{BackupError, Result};
 use super::store::Store;
+use crate::backends::Condition;
 use crate::types::{cid, hex};
 
 pub(super) const FOLDER: &str = "locks";
+const RELEASED: &str = "-released";
 /// A backup waits for a prune on this machine this many times, for [`WAIT_STEP`] each.
 const WAIT_STEPS: u64 = 2 * 3600;
 const WAIT_STEP: Duration = Duration::from_millis(500);
@@ -51,6 +54,22 @@ fn is_stale(name: &str, pid: &str) -> bool {
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
+fn release(store: &dyn Store, name: &str) -> Result<()> {
+    match store.delete(&[format!("{FOLDER}/{name}")]) {
+        Err(BackupError::Backend(error)) if Condition::DeletionRefused.is_cause_of(&error) => {
+            store.put_marker(&format!("{FOLDER}/{name}{RELEASED}"))
+        }
+        deleted => deleted,
+    }
+}
+
+/// Returns the locks that are not released, and those that are.
+fn list(store: &dyn Store) -> Result<(Vec<String>, Vec<String>)> {
+    let names: BTreeSet<String> = store.list(FOLDER)?.into_iter().collect();
+    let locks = names.iter().filter(|name| !name.ends_with(RELEASED)).cloned();
+    Ok(locks.partition(|name| !names.contains(&format!("{name}{RELEASED}"))))
+}
+
 impl<'s> Lock<'s> {
     /// Takes the lock of a process that reads or adds objects.
     pub fn shared(store: &'s dyn Store) -> Result<Self> {
@@ -65,9 +84,7 @@ impl<'s> Lock<'s> {
             let taken = Self::shared(store);
             let is_remote =
                 |name: &String| name.starts_with("exclusive-") && !name.starts_with(&own_machine);
-            if !matches!(taken, Err(BackupError::Busy(_)))
-                || store.list(FOLDER)?.iter().any(is_remote)
-            {
+            if !matches!(taken, Err(BackupError::Busy(_))) || list(store)?.0.iter().any(is_remote) {
                 return taken;
             }
             progress("seconds waited for a prune", step / 2, None)?;
@@ -100,13 +117,15 @@ impl<'s> Lock<'s> {
         let stored = store.put_marker(&format!("{FOLDER}/{name}"));
         stored.inspect_err(|_| drop(HELD.lock().take(&name)))?;
         let lock = Self { store, name };
-        for other in store.list(FOLDER)?.iter().filter(|other| **other != lock.name) {
+
+        let (held, released) = list(store)?;
+        for other in held.iter().filter(|other| **other != lock.name) {
             let [other_mode, other_machine, pid, _] = other.split('-').collect::<Vec<_>>()[..]
             else {
                 continue;
             };
             if other_machine == machine && is_stale(other, pid) {
-                store.delete(&[format!("{FOLDER}/{other}")])?;
+                release(store, other)?;
             } else if mode == "exclusive" || other_mode == "exclusive" {
                 let place = if other_machine == machine { "this" } else { "another" };
                 return Err(BackupError::Busy(format!(
@@ -115,12 +134,17 @@ impl<'s> Lock<'s> {
                 )));
             }
         }
+
+        // Only a process that deletes needs keys which can.
+        for name in released.iter().filter(|_| mode == "exclusive") {
+            store.delete(&[format!("{FOLDER}/{name}"), format!("{FOLDER}/{name}{RELEASED}")])?;
+        }
         Ok(lock)
     }
 
     /// Fails if the lock was removed, because another process may then have changed the target.
     pub fn confirm(&self) -> Result<()> {
-        if self.store.list(FOLDER)?.contains(&self.name) {
+        if list(self.store)?.0.contains(&self.name) {
             return Ok(());
         }
         Err(BackupError::Busy("the target was unlocked during this command; run it again".into()))
@@ -129,7 +153,7 @@ impl<'s> Lock<'s> {
 
 impl Drop for Lock<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.store.delete(&[format!("{FOLDER}/{}", self.name)]) {
+        if let Err(error) = release(self.store, &self.name) {
             tracing::warn!(%error, "cannot release the backup target; run `cairn backup unlock`");
         }
         HELD.lock().remove(&self.name);

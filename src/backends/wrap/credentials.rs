@@ -2,7 +2,7 @@
 //!
 //! Backends report both as [`ErrorKind::Denied`]. A backend that still allows reads is read-only,
 //! and its copies count. One that denies reads too is unreachable, and its copies must be
-//! replaced after the grace period.
+//! replaced after the grace period. A refused deletion says nothing about uploads.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use async_trait::async_trait;
 
 use super::around::{Around, Attempt};
 use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, Condition, ErrorKind};
 use crate::backends::operation::Operation;
 
 /// A prefix that matches no name, so listing it is the cheapest authenticated read.
@@ -23,7 +23,7 @@ pub(super) struct CredentialCheck(pub Arc<dyn Backend>);
 impl Around for CredentialCheck {
     async fn around<T: Send + 'static>(
         &self,
-        _: Operation,
+        operation: Operation,
         _: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
@@ -31,6 +31,11 @@ impl Around for CredentialCheck {
             Err(mut error) if error.kind == ErrorKind::Denied => {
                 if self.0.names(NO_NAMES).await.is_err() {
                     error.kind = ErrorKind::Unavailable;
+                } else if matches!(
+                    operation,
+                    Operation::Delete | Operation::DeleteMany | Operation::DeleteName
+                ) {
+                    error = error.caused_by(Condition::DeletionRefused);
                 }
                 Err(error)
             }

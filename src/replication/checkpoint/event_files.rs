@@ -131,7 +131,7 @@ impl EventFiles {
         let Some(first) = files.first().map(|file| file.first) else { return Ok(()) };
         let old = |name: &str| file_of(&self.volume, name).is_some_and(|file| file.last < first);
         for (name, _) in names.iter().filter(|(name, _)| old(name)) {
-            self.call(backend.delete_name(name))?;
+            Source { backend, bridge: &self.bridge }.discard_name(name)?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::{Backend, BackendError, ErrorKind, Presence};
+use crate::backends::{Backend, BackendError, Condition, ErrorKind, Presence};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
 use crate::metadata::MetadataError;
 use crate::replication::error::{ReplicationError, Result};
@@ -108,6 +108,17 @@ pub(crate) fn is_damage(error: &ReplicationError) -> bool {
     }
 }
 
+/// Turns a refused deletion into a success, where the objects that remain only take space.
+pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
+    match result {
+        Err(ReplicationError::Backend(error)) if Condition::DeletionRefused.is_cause_of(&error) => {
+            tracing::debug!(%error, "leaving an object that is no longer needed");
+            Ok(())
+        }
+        result => result,
+    }
+}
+
 /// Number of mismatching reads after which a block counts as corrupt.
 const READ_ATTEMPTS: usize = 3;
 
@@ -123,6 +134,11 @@ impl Source<'_> {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }
+    }
+
+    /// Deletes a name that is no longer needed, unless the credentials allow no deletions.
+    pub fn discard_name(&self, name: &str) -> Result<()> {
+        unless_deletion_is_refused(self.call(self.backend.delete_name(name)))
     }
 
     /// Lists the names under two prefixes concurrently.

@@ -243,7 +243,7 @@ impl Ownership {
         let claims = self.require_held(id, source, claims)?;
         for old in claims.all.iter().rev().skip(1) {
             let name = claim_name(&self.volume, old.epoch, &old.session);
-            source.call(source.backend.delete_name(&name))?;
+            source.discard_name(&name)?;
         }
         Ok(())
     }
@@ -255,7 +255,7 @@ impl Ownership {
             return Ok(());
         }
         self.publish(id, source, held.epoch, false)?;
-        claims.pings.iter().try_for_each(|ping| source.call(source.backend.delete_name(ping)))
+        claims.pings.iter().try_for_each(|ping| source.discard_name(ping))
     }
 
     /// Rewrites the record of a held backend if the settings changed.
@@ -363,7 +363,7 @@ impl Ownership {
         let ping = ping_name(&self.volume, &self.session);
         source.call(source.backend.put_name(&ping, &no_record(&self.session)))?;
         let answer = self.await_response(source, claim, patience, shutdown);
-        source.call(source.backend.delete_name(&ping))?;
+        source.discard_name(&ping)?;
         answer
     }
 

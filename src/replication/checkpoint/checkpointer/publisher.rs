@@ -15,7 +15,9 @@ use crate::backends::{Backend, BackendSpec, ErrorKind, Topic, kind_named};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
-use crate::replication::checkpoint::transfer::{Source, relist, upload, upload_missing};
+use crate::replication::checkpoint::transfer::{
+    Source, relist, unless_deletion_is_refused, upload, upload_missing,
+};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
     BackendNote, Conflict, Head, Heads, Relation, Version, manifest_names, manifest_prefix,
@@ -200,7 +202,7 @@ impl<'c> Publisher<'c> {
                     (manifest.sequence, checkpointer.trim_for(manifest.sequence));
                 self.publish(source, Head { cid, bytes, manifest, journal: None }, have)?;
                 if let Some(trim) = trim.filter(|_| checkpointer.held_by(id) == sequence) {
-                    checkpointer.trim(id, source, trim)?;
+                    unless_deletion_is_refused(checkpointer.trim(id, source, trim))?;
                 }
             }
             return Ok(true);
@@ -527,7 +529,7 @@ impl<'c> Publisher<'c> {
         if trimmed.is_err() {
             checkpointer.registry.upkeep.note(id, Topic::Trimming, &trimmed);
         }
-        trimmed
+        unless_deletion_is_refused(trimmed)
     }
 
     /// Removes old manifest names, and conflicts that `published` has resolved or superseded.

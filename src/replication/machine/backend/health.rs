@@ -209,6 +209,10 @@ impl Health {
     /// missing block or an invalid request, do not change its state.
     pub fn failed(&mut self, error: &BackendError, now: Timestamp) -> Option<HealthChange> {
         *self.errors.entry(error.kind).or_default() += 1;
+        if Condition::DeletionRefused.is_cause_of(error) {
+            return None;
+        }
+
         let before = self.state;
         if before == BackendState::Down {
             self.note_error(error);
