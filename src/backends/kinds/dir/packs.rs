@@ -169,6 +169,15 @@ impl Folder {
         buffers::filled(size, |buf| file.read_exact_at(buf, start)).map(Some).map_err(fail)
     }
 
+    /// Returns the head. One in a bad sector has no bytes, so that it can be replaced like any other
+    /// damaged one.
+    fn read_head(&self) -> Result<Option<Bytes>> {
+        match self.read(HEAD, None) {
+            Err(error) if error.kind == ErrorKind::Corrupt => Ok(Some(Bytes::new())),
+            head => head,
+        }
+    }
+
     fn length(&self, name: &str) -> Result<Option<u64>> {
         if self.suspect.lock().contains(name) {
             return Ok(None);
@@ -220,7 +229,7 @@ impl Folder {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK | Errno::INVAL) => {}
             Err(errno) => return Err(fail(errno)),
         }
-        let now = self.read(HEAD, None)?.map(|bytes| Tag::of(&bytes));
+        let now = self.read_head()?.map(|bytes| Tag::of(&bytes));
         if now.as_ref() != before {
             return Ok(false);
         }
@@ -277,7 +286,7 @@ impl PackStore for Packs {
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
-        Ok(HeadState::of(self.run(|folder| folder.read(HEAD, None)).await?, known))
+        Ok(HeadState::of(self.run(Folder::read_head).await?, known))
     }
 
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {

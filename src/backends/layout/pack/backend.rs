@@ -46,9 +46,6 @@ pub(super) const ATTEMPTS_MAX: usize = 16;
 /// A saved index is used before a listing of this many pages has confirmed it.
 const LARGE_LISTING_PAGES: usize = 10;
 
-/// Name of the head in error messages.
-pub(super) const HEAD: &str = "head";
-
 /// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
 const IN_PACKS: char = 'p';
 
@@ -60,6 +57,8 @@ pub(super) struct CachedHead {
     pub(super) head: Head,
     pub(super) tag: Option<Tag>,
     pub(super) dead: Positions,
+    /// The stored head is damaged, and `head` is an empty one.
+    pub(super) is_damaged: bool,
 }
 
 /// A backend that stores small blocks in packs and delegates the rest to an inner backend.
@@ -164,14 +163,10 @@ impl PackBackend {
         BackendError::new(ErrorKind::Corrupt, message)
     }
 
-    /// Returns the error for a damaged head or dead list. It is `Unavailable`, because without them
-    /// the state of every block is unknown.
-    pub(super) fn damaged(&self, what: &str, why: &str) -> BackendError {
-        let message = format!(
-            "{what} in {} is damaged: {why}; it will be read again; if the error persists, \
-             restore it from a backup of the backend (docs: backends, `packs/head`)",
-            self.pack_store.location()
-        );
+    /// Returns the error for an intact head that this release cannot read. It is `Unavailable`,
+    /// because the state of every block is unknown.
+    pub(super) fn unusable_head(&self, why: &str) -> BackendError {
+        let message = format!("the head in {} cannot be used: {why}", self.pack_store.location());
         BackendError::new(ErrorKind::Unavailable, message)
     }
 
@@ -360,7 +355,7 @@ impl PackBackend {
         more: Positions,
         also: impl FnOnce(&mut Head),
     ) -> Result<bool> {
-        let CachedHead { mut head, tag, mut dead } = Arc::unwrap_or_clone(before);
+        let CachedHead { mut head, tag, mut dead, .. } = Arc::unwrap_or_clone(before);
         let mut replaced = Vec::new();
         let merged = head.dead.len() >= LISTS_MAX;
         let alone = more.clone();
@@ -391,7 +386,7 @@ impl PackBackend {
         self.index.set_dead(&dead, head.retired.keys().cloned().collect());
         replaced.retain(|name| !head.dead.contains(name));
         // The new head's tag is unknown until it is read back.
-        *known = Some(Arc::new(CachedHead { head, tag: None, dead }));
+        *known = Some(Arc::new(CachedHead { head, tag: None, dead, is_damaged: false }));
         drop(known);
         // A reader of the old head that finds a list missing reloads the head.
         if let Err(error) = self.pack_store.delete(&replaced).await {
@@ -648,7 +643,9 @@ impl Backend for PackBackend {
     fn needs_maintenance(&self) -> bool {
         let known = self.known.try_lock().ok().and_then(|known| known.clone());
         let is_due = |known: Arc<CachedHead>| {
-            known.head.has_expired_packs() || self.is_stored_index_due(&known.head)
+            known.is_damaged
+                || known.head.has_expired_packs()
+                || self.is_stored_index_due(&known.head)
         };
         let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
         (self.opened.initialized() || is_resumed)
@@ -659,6 +656,9 @@ impl Backend for PackBackend {
     async fn maintain(&self) -> Result<()> {
         let _alone = self.compacting.lock().await;
         self.ready().await?;
+        if self.known.lock().await.as_ref().is_some_and(|known| known.is_damaged) {
+            self.replace_damaged_head().await?;
+        }
         self.delete_retired().await?;
         self.store_index().await.map(drop)
     }

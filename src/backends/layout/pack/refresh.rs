@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
-use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, HEAD, PackBackend, encode, local};
+use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, encode, local};
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
 use super::label::{BLOCKS_MAX, Label, Read};
@@ -22,6 +22,8 @@ use crate::types::error::{ErrorCode, damaged};
 
 /// The interval between reports while many labels are read.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// A head that fails its checksum in this many reads is damaged in the store, and not in transit.
+const HEAD_READS: usize = 3;
 
 impl PackBackend {
     /// Loads the index on first use. A writer also creates the head if it is missing, because
@@ -52,10 +54,14 @@ impl PackBackend {
     }
 
     /// Fetches the current head and applies it to the index.
+    ///
+    /// A damaged head counts as an empty one, on which all readers and writers agree. Deleted blocks
+    /// are then live again until the next garbage collection.
     pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>> {
         let mut known = self.known.lock().await;
         for attempt in 1..=ATTEMPTS_MAX {
             let before = known.as_ref().and_then(|known| known.tag.as_ref());
+            let mut is_damaged = false;
             let (mut head, tag) = match self.pack_store.head(before).await? {
                 HeadState::None => (Head::new(), None),
                 HeadState::Same => match known.as_ref() {
@@ -63,7 +69,15 @@ impl PackBackend {
                     None => continue,
                 },
                 HeadState::Is(bytes, _) if bytes.len() > HEAD_MAX => {
-                    return Err(self.damaged(HEAD, "it is too long"));
+                    return Err(self.unusable_head("it is too long"));
+                }
+                HeadState::Is(bytes, tag) if !Head::is_intact(&bytes) => {
+                    if attempt < HEAD_READS {
+                        continue;
+                    }
+                    tracing::warn!(backend = self.location(), "ignoring a damaged pack head");
+                    is_damaged = true;
+                    (Head::new(), Some(tag))
                 }
                 HeadState::Is(bytes, tag) => {
                     let head = Head::decode(&bytes).map_err(|why| match why.code {
@@ -71,7 +85,7 @@ impl PackBackend {
                             ErrorKind::Unavailable,
                             format!("{} is encrypted; add encrypt=1 to its URL", self.location()),
                         ),
-                        _ => self.damaged(HEAD, why.problem()),
+                        _ => self.unusable_head(why.problem()),
                     });
                     (head?, Some(tag))
                 }
@@ -81,7 +95,7 @@ impl PackBackend {
                 continue;
             };
             let retired = head.retired.keys().cloned().collect();
-            let now = known.insert(Arc::new(CachedHead { head, tag, dead }));
+            let now = known.insert(Arc::new(CachedHead { head, tag, dead, is_damaged }));
             self.index.set_dead(&now.dead, retired);
             return Ok(Arc::clone(now));
         }
@@ -89,10 +103,9 @@ impl PackBackend {
     }
 
     /// Reads the dead lists that `head` adds to the one `before`, or else all. Returns `None` if one
-    /// is missing, which means that the head has been replaced.
+    /// is missing or damaged: the head may have been replaced, or the transfer may have failed.
     ///
-    /// An encrypted backend must survive tampering, so it drops a list that is damaged, or still
-    /// missing at the last attempt. Garbage collection deletes those blocks again.
+    /// The last attempt drops such a list. Garbage collection deletes those blocks again.
     async fn read_dead(
         &self,
         head: &mut Head,
@@ -102,23 +115,27 @@ impl PackBackend {
         let before = before.filter(|before| head.dead.starts_with(&before.head.dead));
         let mut dead = before.map(|before| before.dead.clone()).unwrap_or_default();
         let names = head.dead.split_off(before.map_or(0, |before| before.head.dead.len()));
-        let may_drop = self.encoding.encryption.is_some();
-        let reads: Vec<_> = names.iter().map(|name| self.pack_store.read(name, None)).collect();
+        let reads: Vec<_> = names.iter().map(|name| self.read_dead_list(name)).collect();
         let lists: Vec<Option<Bytes>> =
             stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         for (name, list) in names.into_iter().zip(lists) {
-            let decoded = match list {
-                Some(list) => decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead),
-                None if may_drop && is_last_attempt => Err(damaged("it is missing")),
-                None => return Ok(None),
-            };
-            match decoded {
+            let list = list.ok_or_else(|| damaged("it is missing or unreadable"));
+            match list.and_then(|list| decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead)) {
                 Ok(()) => head.dead.push(name),
-                Err(why) if may_drop => tracing::warn!(list = name, %why, "dropping a dead list"),
-                Err(why) => return Err(self.damaged(&name, &why.to_string())),
+                Err(why) if is_last_attempt => {
+                    tracing::warn!(list = name, %why, "dropping a dead list");
+                }
+                Err(_) => return Ok(None),
             }
         }
         Ok(Some(dead))
+    }
+
+    async fn read_dead_list(&self, name: &str) -> Result<Option<Bytes>> {
+        match self.pack_store.read(name, None).await {
+            Err(error) if error.kind == ErrorKind::Corrupt => Ok(None),
+            list => list,
+        }
     }
 
     /// Updates the index from the store's listing: every pack if `all`, otherwise only recent ones.
@@ -240,17 +257,8 @@ impl PackBackend {
         Ok(label)
     }
 
-    /// Replaces a head that fails its checksum in two reads by the last one that was read, or else
-    /// by an empty one. Blocks that become live again are deleted by the next garbage collection.
+    /// Replaces a damaged head by the empty one that it counts as.
     pub(super) async fn replace_damaged_head(&self) -> Result<()> {
-        let mut known = self.known.lock().await;
-        let found = self.pack_store.head(None).await?;
-        let HeadState::Is(bytes, tag) = &found else { return Ok(()) };
-        if Head::is_intact(bytes) || self.pack_store.head(None).await? != found {
-            return Ok(());
-        }
-        tracing::warn!(backend = self.location(), "the pack head is damaged; rewriting it");
-        let head = known.take().map_or_else(Head::new, |known| known.head.clone());
-        self.pack_store.swap(Some(tag), encode(&head)?).await.map(drop)
+        if self.refresh_head().await?.is_damaged { self.edit(|_| {}).await } else { Ok(()) }
     }
 }

@@ -455,7 +455,7 @@ async fn missing_or_damaged_pack_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn damaged_head_is_not_trusted_and_is_reread() {
+async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
     let (one, two) = (block(1, 100), block(2, 100));
@@ -476,19 +476,18 @@ async fn damaged_head_is_not_trusted_and_is_reread() {
     for harm in [&break_head as &dyn Fn(), &break_list] {
         harm();
         let (_, other) = fixture.open();
-        for error in [
-            other.presence(&[one.cid, two.cid]).await.err().unwrap(),
-            other.get(&two.cid, None).await.err().unwrap(),
-            other.put(&one).await.err().unwrap(),
-        ] {
-            // The error must not blame a block, which would trigger a repair or release.
-            assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
-            assert!(error.message.contains("is damaged"), "{error}");
-        }
+        let found = other.presence(&[one.cid, two.cid]).await.unwrap();
+        assert_eq!(found, [Presence::Present(100); 2]);
+        assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
+
+        other.maintain().await.unwrap();
+        assert!(super::head::Head::is_intact(&fixture.objects.lock().head.as_ref().unwrap().0));
+        other.delete(&one.cid).await.unwrap();
+        let found = fixture.open().1.presence(&[one.cid, two.cid]).await.unwrap();
+        assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
+
         fixture.objects.lock().head.clone_from(&head);
         fixture.objects.lock().all.clone_from(&lists);
-        let found = other.presence(&[one.cid, two.cid]).await.unwrap();
-        assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
     }
 }
 
