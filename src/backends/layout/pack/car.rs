@@ -2,13 +2,15 @@
 //!
 //! The label (see `label`) is the only root. It is a raw block without links, so a tool that pins
 //! roots has nothing else to fetch. A pack's contents can therefore be read from its first bytes
-//! and checked against the root CID in the header. The trailing index exists only for other tools.
+//! and checked against the root CID in the header. The trailing index is for other tools, and for a
+//! pack whose start is damaged.
 
 use std::ops::Range;
 
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
+use super::damage::rows_by_index;
 use super::label::{self, BLOCKS_MAX, Contents, Label, Read, Row, Sealed, lost};
 use crate::content::car::{
     IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
@@ -150,8 +152,8 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
     Ok(Read::Whole(Label { backend, created, rows, end: whole }))
 }
 
-/// Recovers the contents of a pack with an unreadable label by walking its sections until a length
-/// is invalid. Corrupt blocks become placeholder rows, so that later blocks keep their positions.
+/// Recovers the contents of a pack with an unreadable label from its sections. Corrupt
+/// blocks become placeholder rows, so that later blocks keep their positions.
 pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     // A header with one raw root has a fixed length.
     let header = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
@@ -159,7 +161,11 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     let message = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
     let end = V2_DATA_OFFSET.saturating_add(message.map_or(u64::MAX, u64::from_le_bytes));
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
-    let (mut rows, end) = scan_sections(bytes, start + header..end);
+    let walked = scan_sections(bytes, start + header..end);
+
+    let intact = |rows: &[Row]| rows.iter().filter(|row| **row != lost(row.offset)).count();
+    let indexed = rows_by_index(bytes).filter(|(rows, _)| intact(rows) > intact(&walked.0));
+    let (mut rows, end) = indexed.unwrap_or(walked);
     // The first section is the label.
     rows.drain(..rows.len().min(1));
     Label { backend, created: 0, rows, end: end as u64 }

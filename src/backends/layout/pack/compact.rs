@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, local};
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
-use super::label::{BLOCKS_MAX, Label, Read, Sealed};
+use super::label::{BLOCKS_MAX, Label, Sealed};
 use super::name::{is_encoded, now};
 use crate::backends::backend::Backend;
 use crate::backends::error::{ErrorKind, Result};
@@ -208,12 +208,8 @@ impl PackBackend {
                 read => read,
             };
         }
-        let Some(bytes) = self.pack_store.read(name, Some(0..len)).await? else { return Ok(None) };
-        let form = PackFormat::of(name);
-        let label = match form.read_label(&bytes, bytes.len() as u64) {
-            Ok(Read::Whole(label)) => label,
-            _ => form.scan(self.id, &bytes),
-        };
+        let Some(bytes) = self.read_around_damage(name, len).await? else { return Ok(None) };
+        let label = PackFormat::of(name).label_or_scan(self.id, &bytes);
         Ok(Some((bytes, label)))
     }
 

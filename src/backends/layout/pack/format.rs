@@ -104,6 +104,14 @@ impl PackFormat {
         }
     }
 
+    /// Returns the label of a whole pack, or else what a scan finds.
+    pub(super) fn label_or_scan(self, backend: Uuid, bytes: &[u8]) -> Label {
+        match self.read_label(bytes, bytes.len() as u64) {
+            Ok(Read::Whole(label)) => label,
+            _ => self.scan(backend, bytes),
+        }
+    }
+
     /// Returns whether `row` can be within a pack of `len` bytes.
     pub(super) fn is_within(self, row: &Row, len: u64) -> bool {
         match self {

@@ -14,6 +14,7 @@ mod car;
 mod coalesce;
 mod commit;
 mod compact;
+mod damage;
 pub(crate) mod encoded;
 mod format;
 #[cfg(any(test, fuzzing))]

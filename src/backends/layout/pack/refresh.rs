@@ -228,8 +228,15 @@ impl PackBackend {
         let mut wanted = form.label_read_len().min(len);
         let mut why = damaged("it is truncated");
         for _ in 0..3 {
-            let part = self.pack_store.read(name, Some(form.part(wanted, len))).await?;
-            let Some(part) = part else { return Ok(None) };
+            let part = match self.pack_store.read(name, Some(form.part(wanted, len))).await {
+                Ok(Some(part)) => part,
+                Ok(None) => return Ok(None),
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    why = damaged(error);
+                    break;
+                }
+                Err(error) => return Err(error),
+            };
             match form.read_label(&part, len) {
                 Ok(Read::Whole(mut label)) => {
                     let is_there = |row: &&super::label::Row| form.is_within(row, len);
@@ -249,8 +256,8 @@ impl PackBackend {
             }
         }
         let newer = why.code != ErrorCode::Damaged;
-        let whole = if newer { None } else { self.pack_store.read(name, None).await? };
-        let found = whole.map(|bytes| form.scan(self.id, &bytes));
+        let whole = if newer { None } else { self.read_around_damage(name, len).await? };
+        let found = whole.map(|bytes| form.label_or_scan(self.id, &bytes));
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
         tracing::warn!(pack = name, %why, found, "cannot read the pack label");

@@ -1,0 +1,5 @@
+//! What keeps damage in a pack store local: reading around it, and second copies.
+
+mod salvage;
+
+pub(super) use self::salvage::rows_by_index;

@@ -1,0 +1,83 @@
+//! Finds the intact blocks of a pack that has unreadable sectors or has lost its label.
+
+use bytes::Bytes;
+
+use crate::backends::error::{ErrorKind, Result};
+use crate::backends::layout::pack::backend::PackBackend;
+use crate::backends::layout::pack::car::scan_sections;
+use crate::backends::layout::pack::label::{BLOCKS_MAX, Row, lost};
+use crate::content::car::{V2_DATA_OFFSET, read_index};
+use crate::runtime::progress;
+
+/// The smallest range that is given up as unreadable.
+const SECTOR_BYTES: u64 = 4096;
+/// A failing disk takes seconds for each bad read, so a pack gets only so many.
+const FAILED_READS_MAX: usize = 256;
+/// The first bytes of a pack's index: the varint of `MultihashIndexSorted`.
+const INDEX_START: [u8; 2] = [0x81, 0x08];
+/// More than the largest index, whose rows have a digest of at most 64 bytes and an offset.
+const INDEX_BYTES_MAX: usize = BLOCKS_MAX * 80;
+
+impl PackBackend {
+    /// Reads a pack of `len` bytes, with zeros in place of unreadable sectors. Returns `None` if it
+    /// does not exist.
+    pub(in crate::backends::layout::pack) async fn read_around_damage(
+        &self,
+        name: &str,
+        len: u64,
+    ) -> Result<Option<Bytes>> {
+        let mut whole = Vec::new();
+        let mut failed_reads = 0;
+        let mut ends = vec![len];
+        while let Some(end) = ends.pop() {
+            let start = whole.len() as u64;
+            match self.pack_store.read(name, Some(start..end)).await {
+                Ok(Some(bytes)) if start == 0 && end == len => return Ok(Some(bytes)),
+                Ok(Some(bytes)) => whole.extend_from_slice(&bytes),
+                Ok(None) => return Ok(None),
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    failed_reads += 1;
+                    let middle = start + ((end - start) / 2).next_multiple_of(SECTOR_BYTES);
+                    if end - start > SECTOR_BYTES && failed_reads < FAILED_READS_MAX {
+                        ends.extend([end, middle]);
+                        continue;
+                    }
+                    tracing::warn!(%error, pack = name, start, end, "skipping unreadable bytes");
+                }
+                Err(error) => return Err(error),
+            }
+            whole.resize(end as usize, 0);
+            progress::report();
+        }
+        Ok(Some(whole.into()))
+    }
+}
+
+/// Returns a row for each section that the index at the end of a CAR names, and where that index
+/// starts. Unlike a walk, this continues after a section whose length is lost.
+pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<(Vec<Row>, usize)> {
+    // The header that has the position of the index may be lost too.
+    let starts = (bytes.len().saturating_sub(INDEX_BYTES_MAX)..bytes.len()).rev();
+    let (offsets, end) = starts
+        .filter(|at| bytes[*at..].starts_with(&INDEX_START))
+        .find_map(|at| Some((section_offsets(&bytes[at..], at)?, at)))?;
+
+    let ends = offsets.iter().copied().skip(1).chain([end]);
+    let rows = offsets.iter().zip(ends).map(|(&start, end)| {
+        let (rows, _) = scan_sections(&bytes[..end], start..end);
+        rows.first().copied().unwrap_or_else(|| lost(start as u64))
+    });
+    Some((rows.collect(), end))
+}
+
+/// Returns the sorted offsets in `index`, if it is an index of sections that start before `end`.
+fn section_offsets(mut index: &[u8], end: usize) -> Option<Vec<usize>> {
+    let mut offsets = Vec::new();
+    let read = read_index(&mut index, &mut |row| {
+        let offset = usize::try_from(row.offset.saturating_add(V2_DATA_OFFSET)).ok();
+        offsets.push(offset.filter(|offset| *offset < end).ok_or("it points beyond the data")?);
+        Ok(())
+    });
+    offsets.sort_unstable();
+    (read.is_ok() && !offsets.is_empty()).then_some(offsets)
+}
