@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::condemned::Condemned;
+use super::lost_files;
 use super::mark::Mark;
 use super::nodes::{NodeReader, fetch_missing_roots};
 use super::sweep::{Owners, Sweep};
@@ -38,6 +39,8 @@ const PAGE: usize = 1000;
 
 /// Maximum number of released replicas handled per pass. The rest stay marked as live.
 const MAX_RELEASED: usize = 4096;
+/// More lost files than this stop a pass, wherever they are.
+const MAX_LOST: usize = 100_000;
 
 /// Number of pins per confirmation request to the other locations.
 const CONFIRM_BATCH: usize = 256;
@@ -451,8 +454,9 @@ impl Pass<'_> {
         self.mark_names(&mut mark)?;
         let in_hand: HashSet<Cid> =
             self.shared.machine.lanes().lock().all_in_hand().into_iter().collect();
+        let mut lost = HashSet::new();
         for root in &in_hand {
-            self.mark_content(&mut mark, root)?;
+            self.mark_unless_lost(&mut mark, root, namespace.content(root)?.as_ref(), &mut lost)?;
         }
         let unqueued = self.shared.unqueued_uploads.lock().clone();
         for root in &unqueued {
@@ -473,7 +477,7 @@ impl Pass<'_> {
             } else if given_up && released.len() < MAX_RELEASED {
                 released.push((*root, record.clone()));
             } else {
-                outcome = self.mark_content(&mut mark, root);
+                outcome = self.mark_unless_lost(&mut mark, root, Some(record), &mut lost);
             }
             if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
@@ -481,6 +485,9 @@ impl Pass<'_> {
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         outcome?;
+        if let Some(reason) = lost_files::objection(namespace, &lost)? {
+            return Err(self.refusal(reason));
+        }
 
         let retention = Retention::new(namespace, self.shared.registry.places());
         namespace.needed.each(&mut |root, needs| {
@@ -510,6 +517,27 @@ impl Pass<'_> {
 
     pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
         mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
+    }
+
+    /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached, and
+    /// adds it to `lost`.
+    fn mark_unless_lost(
+        &self,
+        mark: &mut Mark,
+        root: &Cid,
+        record: Option<&ContentRecord>,
+        lost: &mut HashSet<Cid>,
+    ) -> Result<()> {
+        let has_no_copy = record.is_some_and(|record| record.good_copies().next().is_none());
+        // A failed walk would leave its nodes in `mark` as completely marked.
+        if has_no_copy
+            && lost.len() < MAX_LOST
+            && self.mark_content(&mut Mark::new(0), root).is_err()
+        {
+            lost.insert(*root);
+            return self.keep_part(mark, root);
+        }
+        self.mark_content(mark, root)
     }
 
     /// Returns whether a listed block must be kept, in which case its descendants are marked too.

@@ -6,7 +6,8 @@
 //!    uploads in flight.
 //! 2. Mark the live blocks: referenced pins (except released replicas that can be deleted), work in
 //!    progress, what the list of needed contents keeps there, and everything reachable from this
-//!    volume's names on the backend. An unreadable node aborts the pass.
+//!    volume's names on the backend. An unreadable node aborts the pass, unless only restore
+//!    points have its file (`lost_files`).
 //! 3. Publish a checkpoint that references no dead block.
 //! 4. Delete released replicas, confirming the remaining replicas before each batch. Blocks shared
 //!    with an unreferenced pin that still records a replica on the backend are spared.
@@ -20,6 +21,7 @@
 
 mod collector;
 mod condemned;
+mod lost_files;
 mod maintain;
 mod mark;
 mod nodes;

@@ -1,0 +1,45 @@
+//! Finds the files whose blocks a pass cannot list, because a node has no copy left.
+//!
+//! The other blocks of such a file are all that remains of it. So it stops the pass until the user
+//! restores or deletes it. Restore points alone do not.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+
+use crate::metadata::{MetadataError, Namespace};
+use crate::types::{Cid, Ino, printable_path};
+
+const PATHS_MAX: usize = 5;
+
+/// Returns why the contents `lost` stop a pass, or `None` if no file or snapshot has one.
+pub(super) fn objection(
+    namespace: &Namespace,
+    lost: &HashSet<Cid>,
+) -> Result<Option<String>, MetadataError> {
+    if lost.is_empty() {
+        return Ok(None);
+    }
+
+    let mut paths = Vec::new();
+    for top in [Ino::ROOT, Ino::SNAPSHOTS] {
+        namespace.each_name(top, &mut |parent, name, entry| {
+            if paths.len() == PATHS_MAX {
+                return Ok(ControlFlow::Break(()));
+            }
+            if namespace.inode(entry.ino)?.content.is_some_and(|root| lost.contains(&root)) {
+                let parent = namespace.path_of(parent)?.unwrap_or_default();
+                let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
+                paths.push(printable_path(&[parent, b"/", name.as_bytes()].concat()));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+
+    Ok((!paths.is_empty()).then(|| {
+        format!(
+            "no backend has the list of the blocks of {}; bring back one that does, restore the \
+             file, or delete it and the snapshots that have it",
+            paths.join(", ")
+        )
+    }))
+}
