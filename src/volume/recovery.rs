@@ -316,7 +316,7 @@ fn load(
     found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
     let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
-    let loaded = loaded.map_err(cannot_load)?;
+    let loaded = loaded.map_err(|error| archived(&found.survey).unwrap_or(cannot_load(error)))?;
     let (backends, survey) = found.identify(&options.from, loaded.recovered.backends.clone())?;
     let Discovered { named, source, saved, .. } = found;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
@@ -348,6 +348,13 @@ fn load(
         has_undone_acknowledged,
         has_unreadable_files: unreadable.files > 0,
     };
+    let has_gaps = gaps.has_undone_changes
+        || gaps.has_unreadable_files
+        || has_lost_checkpoint
+        || lost_changes.is_some();
+    if let Some(error) = archived(&survey).filter(|_| has_gaps) {
+        return Err(error);
+    }
     let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
     namespace
         .holdings
@@ -376,6 +383,21 @@ fn load(
         wholeness,
     };
     Ok((recovery, backends.specs, saved))
+}
+
+/// Returns the error for a backend that has archived objects. What is missing may be in them, so it
+/// must be neither rolled back nor reported as lost.
+fn archived(survey: &Survey) -> Option<Error> {
+    let has_archived = |one: &&Surveyed| {
+        one.backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
+    };
+    let location = survey.backends.iter().find(has_archived)?.backend.location();
+    let problem = format!("objects in {location} are archived, and cannot be read until they thaw");
+    Some(failed(problem).with_hint(
+        "restore everything below that address, then run this again; on S3, use `rclone backend \
+         restore REMOTE:BUCKET/PREFIX -o priority=Bulk -o lifetime=7`; on Azure, `rclone settier \
+         Cool REMOTE:CONTAINER/PREFIX`",
+    ))
 }
 
 fn lacks_names(surveyed: &Surveyed) -> bool {
