@@ -277,6 +277,12 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the backend's way to store a block twice, if it has one.
+    #[doc(hidden)]
+    fn second_copies(&self) -> Option<&dyn super::layout::second_copies::SecondCopies> {
+        None
+    }
+
     /// Rewrites the pack head if it is damaged.
     #[doc(hidden)]
     async fn repair_head(&self) -> Result<()> {

@@ -6,3 +6,4 @@ pub(super) mod bundle;
 pub(super) mod pack;
 pub(super) mod page_header;
 pub(super) mod plain_folder;
+pub(crate) mod second_copies;

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
 use crate::backends::error::Result;
 use crate::backends::journal::JournalStore;
+use crate::backends::layout::second_copies::SecondCopies;
 use crate::backends::leaves::Leaves;
 use crate::backends::notice::Notice;
 use crate::backends::operation::Operation;
@@ -99,6 +100,10 @@ impl<A: Around> Backend for Wrapped<A> {
 
     fn journal(&self) -> Option<&dyn JournalStore> {
         self.inner.journal().map(|_| self as &dyn JournalStore)
+    }
+
+    fn second_copies(&self) -> Option<&dyn SecondCopies> {
+        self.inner.second_copies().map(|_| self as &dyn SecondCopies)
     }
 
     async fn put(&self, block: &Block) -> Result<()> {

@@ -14,6 +14,7 @@ mod metered;
 mod read_only;
 mod reserve;
 mod retry;
+mod second_copies;
 mod spending;
 mod standard;
 mod timeout;

@@ -25,7 +25,7 @@ use super::index::{BlockLocation, Index};
 use super::label::{BLOCK_MAX, Sealed};
 use super::leaf_packs::LeafPacks;
 use super::limits::{Limits, UPLOADS_MAX};
-use super::name::is_encoded;
+use super::name::{is_encoded, is_second};
 use super::readahead::Readahead;
 use super::store::{PackReader, PackStore, Tag};
 use super::unpacked::UnpackedBytes;
@@ -33,6 +33,7 @@ use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::JournalStore;
+use crate::backends::layout::second_copies::SecondCopies;
 use crate::backends::leaves::Leaves;
 use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
@@ -291,22 +292,30 @@ impl PackBackend {
             let Some(at) = self.index.find(id).map_err(|error| local(&error))? else {
                 return Ok(None);
             };
-            let len = u64::from(at.len);
-            let part = check::range(id, range.cloned(), len)?;
-            if part.is_empty() {
-                return Ok(Some(Bytes::new()));
+            if let Some(data) = self.read_at(id, &at, range).await? {
+                return Ok(Some(data));
             }
-            let form = PackFormat::of(&at.pack);
-            let read = self.read_block(&at, form.range((at.offset, at.len), &part)).await?;
-            let Some(read) = read else {
-                self.forget([at.pack.as_str()]);
-                self.refresh(false).await?;
-                continue;
-            };
-            let data = form.data(read, (id, at.len), &part);
-            return data.map(Some).map_err(|why| self.corrupt(&at.pack, &why.to_string()));
+            self.forget([at.pack.as_str()]);
+            self.refresh(false).await?;
         }
         Err(self.contended())
+    }
+
+    /// Reads the copy at `at` of the block `id`. Returns `None` if its pack is gone.
+    pub(super) async fn read_at(
+        &self,
+        id: &Cid,
+        at: &BlockLocation,
+        range: Option<&Range<u64>>,
+    ) -> Result<Option<Bytes>> {
+        let part = check::range(id, range.cloned(), u64::from(at.len))?;
+        if part.is_empty() {
+            return Ok(Some(Bytes::new()));
+        }
+        let form = PackFormat::of(&at.pack);
+        let read = self.read_block(at, form.range((at.offset, at.len), &part)).await?;
+        let data = read.map(|read| form.data(read, (id, at.len), &part)).transpose();
+        data.map_err(|why| self.corrupt(&at.pack, &why.to_string()))
     }
 
     /// Reads a range of the block at `at`. Returns `None` if its pack is gone.
@@ -439,6 +448,10 @@ impl Backend for PackBackend {
         self.inner.journal()
     }
 
+    fn second_copies(&self) -> Option<&dyn SecondCopies> {
+        Some(self)
+    }
+
     async fn put(&self, block: &Block) -> Result<()> {
         self.put_many(std::slice::from_ref(block)).await
     }
@@ -557,7 +570,7 @@ impl Backend for PackBackend {
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.inner.delete_many(cids).await?;
         self.ready().await?;
-        if cids.iter().any(|cid| self.pack_of(cid).is_none()) {
+        if cids.iter().any(|cid| self.pack_of(cid).is_none_or(|pack| is_second(&pack))) {
             self.unpacked.note_deletion();
         }
         self.refresh(false).await?;

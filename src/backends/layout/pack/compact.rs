@@ -15,7 +15,7 @@ use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, local};
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, Label, Sealed};
-use super::name::{is_encoded, now};
+use super::name::{as_second, is_encoded, is_second, now};
 use crate::backends::backend::Backend;
 use crate::backends::error::{ErrorKind, Result};
 use crate::types::Block;
@@ -37,26 +37,28 @@ struct Moved {
     block: Block,
 }
 
-/// Groups packs so that the live bytes of each group fill about one pack.
+/// Groups packs so that the live bytes of each group fill about one pack. Second copies get groups
+/// of their own.
 struct Groups {
     target: u64,
-    bytes: u64,
+    /// The position and the bytes of the last group of first copies, and of second ones.
+    open: [Option<(usize, u64)>; 2],
     all: Vec<Vec<String>>,
 }
 
 impl Groups {
     fn new(target: u64) -> Self {
-        Self { target, bytes: 0, all: Vec::new() }
+        Self { target, open: [None; 2], all: Vec::new() }
     }
 
     fn add(&mut self, name: String, bytes: u64) {
-        match self.all.last_mut() {
-            Some(group) if group.len() < MERGE_MAX && self.bytes + bytes <= self.target => {
-                self.bytes += bytes;
-                group.push(name);
+        match &mut self.open[usize::from(is_second(&name))] {
+            Some((at, sum)) if self.all[*at].len() < MERGE_MAX && *sum + bytes <= self.target => {
+                *sum += bytes;
+                self.all[*at].push(name);
             }
-            _ => {
-                self.bytes = bytes;
+            open => {
+                *open = Some((self.all.len(), bytes));
                 self.all.push(vec![name]);
             }
         }
@@ -271,7 +273,9 @@ impl PackBackend {
             Some(_) => self.limits.form,
             None => PackFormat::of(&old[0]),
         };
-        let (packs, places) = self.seal_all(form, moved).await?;
+        let are_second = is_second(&old[0]);
+        debug_assert!(old.iter().all(|name| is_second(name) == are_second));
+        let (packs, places) = self.seal_all(form, moved, are_second).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
         if names.iter().any(|name| old.contains(name)) {
             return Ok((0, 0));
@@ -324,6 +328,7 @@ impl PackBackend {
         &self,
         form: PackFormat,
         moved: Vec<Moved>,
+        are_second: bool,
     ) -> Result<(Vec<(String, Sealed)>, Vec<((String, u32), (String, u32))>)> {
         let mut first: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
         let (mut parts, mut froms): (Vec<Vec<Block>>, Vec<((String, u32), (usize, u32))>) =
@@ -348,7 +353,8 @@ impl PackBackend {
         }
         let mut packs = Vec::with_capacity(parts.len());
         for part in parts {
-            packs.push(self.seal(form, part).await?);
+            let (name, sealed) = self.seal(form, part).await?;
+            packs.push((if are_second { as_second(&name) } else { name }, sealed));
         }
         let named = |(number, position): (usize, u32)| (packs[number].0.clone(), position);
         let places = froms.into_iter().map(|(from, to)| (from, named(to))).collect();

@@ -5,7 +5,7 @@
 //! marks as dead. A local index (`index`) caches the location of each block and has a copy on the
 //! backend. `compact` reclaims the space of dead blocks.
 //!
-//! A CAR pack may be compressed or encrypted (`encoded`).
+//! A CAR pack may be compressed or encrypted (`encoded`). `damage` keeps a bad sector local.
 //!
 //! Names, probes, and large blocks outside `leaf_packs` are delegated to the inner backend.
 

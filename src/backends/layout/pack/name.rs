@@ -70,6 +70,21 @@ pub(crate) fn is_pack(name: &str) -> bool {
     })
 }
 
+/// Replaces the start of the digest in the name of a pack of second copies.
+const SECOND: &str = "second";
+
+/// Returns the name that marks `pack` as one of second copies.
+pub(super) fn as_second(pack: &str) -> String {
+    debug_assert!(is_pack(pack));
+    let mut name = pack.to_owned();
+    name.replace_range(DIGITS + 1..=DIGITS + SECOND.len(), SECOND);
+    name
+}
+
+pub(super) fn is_second(pack: &str) -> bool {
+    pack.get(DIGITS + 1..).is_some_and(|digest| digest.starts_with(SECOND))
+}
+
 const INDEX_PREFIX: &str = "index-";
 
 /// Returns the name of an index object that is encoded as `pack`. Listings of packs omit it.

@@ -320,7 +320,8 @@ impl Index {
     /// Fails if a run cannot be read.
     pub fn find(&self, id: &Cid) -> io::Result<Option<BlockLocation>> {
         let all = self.find_all(id)?;
-        Ok(all.into_iter().max_by(|a, b| a.pack.cmp(&b.pack)))
+        let is_first = |at: &BlockLocation| !super::name::is_second(&at.pack);
+        Ok(all.into_iter().max_by(|a, b| (is_first(a), &a.pack).cmp(&(is_first(b), &b.pack))))
     }
 
     /// Returns every live location of the block.

@@ -20,6 +20,8 @@ use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 pub(super) struct Objects {
     pub all: BTreeMap<String, Bytes>,
     pub head: Option<(Bytes, u64)>,
+    /// The object and the offset of an unreadable byte.
+    pub bad_sector: Option<(String, u64)>,
 }
 
 /// An in-memory pack store. Requests are numbered from 1.
@@ -86,6 +88,12 @@ impl PackStore for MemoryStore {
     ) -> Result<Option<Bytes>, BackendError> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         self.ends.lock().extend(range.as_ref().map(|range| range.end));
+        if let Some((bad, at)) = &self.objects.lock().bad_sector
+            && bad == name
+            && range.as_ref().is_none_or(|range| range.contains(at))
+        {
+            return Err(BackendError::new(ErrorKind::Corrupt, "a sector is unreadable"));
+        }
         self.ask(|objects| {
             objects.all.get(name).map(|bytes| {
                 let len = bytes.len() as u64;

@@ -1,5 +1,6 @@
 //! Tests of the pack layout against an in-memory store with injected failures.
 
+mod damage;
 mod golden;
 mod memory_store;
 mod saved_index;

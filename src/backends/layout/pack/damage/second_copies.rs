@@ -1,0 +1,161 @@
+//! Second copies, which are ordinary blocks in packs of their own.
+//!
+//! Only its name marks such a pack. Compaction never merges it with the others, so that the two
+//! copies of a block never share an object.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::backends::error::{ErrorKind, Result};
+use crate::backends::kind_named;
+use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, local};
+use crate::backends::layout::pack::head::Positions;
+use crate::backends::layout::pack::index::{BlockLocation, Index};
+use crate::backends::layout::pack::name::{as_second, is_second};
+use crate::backends::layout::second_copies::{Copies, SecondCopies};
+use crate::types::{Block, Cid};
+
+/// A copy counts as damaged after this many bad reads, since one may fail in transit.
+const READ_ATTEMPTS: usize = 3;
+
+/// The state of every copy of one block.
+#[derive(Default)]
+struct Inspection {
+    intact: Option<Bytes>,
+    has_first: bool,
+    has_second: bool,
+    damaged_in_packs: Vec<BlockLocation>,
+    has_damaged_unpacked: bool,
+}
+
+enum Found {
+    Intact(Bytes),
+    Damaged,
+    Missing,
+}
+
+/// Reads one copy of the block `cid`.
+async fn verify<F>(cid: &Cid, read: impl Fn() -> F) -> Result<Found>
+where
+    F: Future<Output = Result<Option<Bytes>>>,
+{
+    for _ in 0..READ_ATTEMPTS {
+        match read().await.map(|data| data.map(|data| Block { cid: *cid, data })) {
+            Ok(Some(block)) if block.is_intact() => return Ok(Found::Intact(block.data)),
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(Found::Missing),
+            Err(error) if error.kind == ErrorKind::NotFound => return Ok(Found::Missing),
+            Err(error) if error.kind == ErrorKind::Corrupt => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Found::Damaged)
+}
+
+impl PackBackend {
+    /// A backend that charges for each write is left to its provider's own redundancy.
+    fn keeps_twice(&self, cid: &Cid) -> bool {
+        let has_fees = kind_named(self.kind).is_some_and(|kind| kind.fees.is_some());
+        self.limits.block.is_some() && !has_fees && Index::takes(cid)
+    }
+
+    async fn inspect(&self, cid: &Cid) -> Result<Inspection> {
+        self.ready().await?;
+        let found = self.inspect_indexed(cid).await?;
+        if !self.needs_repair(cid, &found) {
+            return Ok(found);
+        }
+        // Another writer may have moved a copy.
+        self.refresh(false).await?;
+        self.inspect_indexed(cid).await
+    }
+
+    async fn inspect_indexed(&self, cid: &Cid) -> Result<Inspection> {
+        let mut found = Inspection::default();
+        for at in self.index.find_all(cid).map_err(|error| local(&error))? {
+            match verify(cid, || self.read_at(cid, &at, None)).await? {
+                Found::Intact(data) => {
+                    found.intact = Some(data);
+                    found.has_second |= is_second(&at.pack);
+                    found.has_first |= !is_second(&at.pack);
+                }
+                Found::Damaged => found.damaged_in_packs.push(at),
+                Found::Missing => self.forget([at.pack.as_str()]),
+            }
+        }
+        if found.has_first {
+            return Ok(found);
+        }
+
+        match verify(cid, || async { self.inner.get(cid, None).await.map(Some) }).await? {
+            Found::Intact(data) => {
+                found.intact = Some(data);
+                found.has_first = true;
+            }
+            Found::Damaged => found.has_damaged_unpacked = true,
+            Found::Missing => {}
+        }
+        Ok(found)
+    }
+
+    fn needs_repair(&self, cid: &Cid, found: &Inspection) -> bool {
+        let lacks_second = !found.has_second && self.keeps_twice(cid);
+        !found.has_first || lacks_second || !found.damaged_in_packs.is_empty()
+    }
+
+    async fn give_up(&self, copies: &[BlockLocation]) -> Result<()> {
+        let mut dead = Positions::new();
+        for at in copies {
+            dead.entry(at.pack.clone()).or_default().insert(at.position.into());
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            if dead.is_empty()
+                || self.change(self.refresh_head().await?, dead.clone(), |_| {}).await?
+            {
+                return Ok(());
+            }
+        }
+        Err(self.contended())
+    }
+}
+
+#[async_trait]
+impl SecondCopies for PackBackend {
+    fn wants_second_copy(&self, cid: &Cid) -> bool {
+        // If the index cannot be read, another copy does no harm.
+        let has_one = |all: Vec<BlockLocation>| all.iter().any(|at| is_second(&at.pack));
+        self.keeps_twice(cid) && !self.index.find_all(cid).is_ok_and(has_one)
+    }
+
+    async fn put_second_copies(&self, blocks: &[Block]) -> Result<()> {
+        self.usable().await?;
+        for part in self.parts(blocks.to_vec()) {
+            let (name, sealed) = self.seal(self.limits.form, part).await?;
+            self.upload(&as_second(&name), &sealed).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_copies(&self, cid: &Cid) -> Result<Copies> {
+        let found = self.inspect(cid).await?;
+        Ok(Copies { needs_repair: self.needs_repair(cid, &found), intact: found.intact })
+    }
+
+    async fn repair_copies(&self, block: &Block) -> Result<()> {
+        let found = self.inspect(&block.cid).await?;
+        let blocks = std::slice::from_ref(block);
+        if !found.has_second && self.keeps_twice(&block.cid) {
+            self.put_second_copies(blocks).await?;
+        }
+
+        if found.has_damaged_unpacked {
+            self.inner.delete(&block.cid).await?;
+        }
+        match found.has_first {
+            true => {}
+            false if self.is_small(block) => self.commit(blocks.to_vec()).await?,
+            false => self.put_unpacked(blocks).await?,
+        }
+        self.give_up(&found.damaged_in_packs).await
+    }
+}

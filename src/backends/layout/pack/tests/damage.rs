@@ -1,0 +1,85 @@
+//! Damage to one object stays local.
+
+use super::{FORMS, Fixture, block};
+use crate::backends::backend::{Backend, Presence};
+use crate::backends::layout::pack::name::{is_pack, is_second};
+use crate::backends::layout::second_copies::SecondCopies;
+use crate::types::Block;
+
+fn packs(fixture: &Fixture) -> Vec<String> {
+    fixture.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
+}
+
+#[tokio::test]
+async fn bad_sector_costs_only_its_own_blocks() {
+    let fixture = Fixture::new();
+    let blocks: Vec<Block> = (0..150).map(|n| block(n, 100)).collect();
+    fixture.open().1.put_many(&blocks).await.unwrap();
+    let [pack] = &packs(&fixture)[..] else { panic!("not one pack") };
+    let len = fixture.objects.lock().all[pack].len() as u64;
+
+    for sector in (0..len).step_by(4096) {
+        fixture.objects.lock().bad_sector = Some((pack.clone(), sector));
+        let (_, backend) = fixture.open();
+        let mut lost = 0;
+        for block in &blocks {
+            match backend.get(&block.cid, None).await {
+                Ok(data) => assert_eq!(data, block.data),
+                Err(_) => lost += 1,
+            }
+        }
+        // The first sector has only the label, and any other at most 31 sections of 138 bytes.
+        assert!(lost <= if sector == 0 { 0 } else { 31 }, "{lost} are lost to byte {sector}");
+    }
+}
+
+#[tokio::test]
+async fn either_copy_repairs_the_other() {
+    for (form, is_deleted, harms_second) in FORMS.into_iter().flat_map(|form| {
+        [(form, false, false), (form, false, true), (form, true, false), (form, true, true)]
+    }) {
+        let fixture = Fixture::of(form);
+        let (_, backend) = fixture.open();
+        let blocks = [block(1, 500)];
+        let cid = blocks[0].cid;
+        backend.put_many(&blocks).await.unwrap();
+        assert!(backend.wants_second_copy(&cid));
+        backend.put_second_copies(&blocks).await.unwrap();
+        assert!(!backend.wants_second_copy(&cid));
+        assert!(!backend.read_copies(&cid).await.unwrap().needs_repair);
+
+        let all = backend.index.find_all(&cid).unwrap();
+        let at = all.iter().find(|at| is_second(&at.pack) == harms_second).unwrap();
+        if is_deleted {
+            fixture.objects.lock().all.remove(&at.pack);
+        } else {
+            fixture.objects.lock().bad_sector = Some((at.pack.clone(), at.offset));
+        }
+        let copies = backend.read_copies(&cid).await.unwrap();
+        assert_eq!((copies.intact.as_ref(), copies.needs_repair), (Some(&blocks[0].data), true));
+
+        backend.repair_copies(&blocks[0]).await.unwrap();
+        assert!(!fixture.open().1.read_copies(&cid).await.unwrap().needs_repair);
+        backend.delete(&cid).await.unwrap();
+        assert_eq!(fixture.open().1.presence(&[cid]).await.unwrap(), [Presence::Absent]);
+    }
+}
+
+#[tokio::test]
+async fn compaction_keeps_the_two_copies_apart() {
+    let fixture = Fixture::new();
+    let (_, backend) = fixture.open();
+    let blocks: Vec<Block> = (0..16).map(|n| block(n, 100)).collect();
+    for one in blocks.chunks(1) {
+        backend.put_many(one).await.unwrap();
+        backend.put_second_copies(one).await.unwrap();
+    }
+    while backend.compact().await.unwrap() {}
+
+    let mut used = std::collections::BTreeSet::new();
+    for block in &blocks {
+        assert!(!backend.read_copies(&block.cid).await.unwrap().needs_repair);
+        used.extend(backend.index.find_all(&block.cid).unwrap().into_iter().map(|at| at.pack));
+    }
+    assert_eq!(used.len(), 2, "{used:?}");
+}

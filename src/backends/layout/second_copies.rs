@@ -1,0 +1,32 @@
+//! [`SecondCopies`]: a backend's way to store twice what all files depend on.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::backends::error::Result;
+use crate::types::{Block, Cid};
+
+/// What a read of every copy of a block has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Copies {
+    /// The data of a copy that matches the CID.
+    pub intact: Option<Bytes>,
+    /// A copy is damaged or missing.
+    pub needs_repair: bool,
+}
+
+/// Keeps a second copy of a block in another object. A deletion removes both.
+#[async_trait]
+pub trait SecondCopies: Send + Sync {
+    /// Returns whether the block should get a second copy. Makes no request.
+    fn wants_second_copy(&self, cid: &Cid) -> bool;
+
+    /// Stores second copies of distinct blocks that are stored already.
+    async fn put_second_copies(&self, blocks: &[Block]) -> Result<()>;
+
+    /// Reads and verifies every copy of a block.
+    async fn read_copies(&self, cid: &Cid) -> Result<Copies>;
+
+    /// Replaces the damaged and missing copies of a block. An intact one is never touched.
+    async fn repair_copies(&self, block: &Block) -> Result<()>;
+}

@@ -1,0 +1,45 @@
+//! Applies middleware to the calls for second copies.
+
+use async_trait::async_trait;
+
+use super::around::{Around, Wrapped};
+use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::layout::second_copies::{Copies, SecondCopies};
+use crate::backends::operation::Operation;
+use crate::types::{Block, Cid};
+
+impl<A> Wrapped<A> {
+    fn inner_copies(&self) -> Result<&dyn SecondCopies> {
+        let unsupported = || BackendError::new(ErrorKind::Unsupported, "it keeps no second copies");
+        self.inner.second_copies().ok_or_else(unsupported)
+    }
+}
+
+#[async_trait]
+impl<A: Around> SecondCopies for Wrapped<A> {
+    fn wants_second_copy(&self, cid: &Cid) -> bool {
+        self.inner.second_copies().is_some_and(|inner| inner.wants_second_copy(cid))
+    }
+
+    async fn put_second_copies(&self, blocks: &[Block]) -> Result<()> {
+        let inner = self.inner_copies()?;
+        let bytes = blocks.iter().map(|block| block.data.len() as u64).sum();
+        let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
+        self.around.before(&cids).await?;
+        self.around.around(Operation::PutMany, bytes, &|| inner.put_second_copies(blocks)).await
+    }
+
+    async fn read_copies(&self, cid: &Cid) -> Result<Copies> {
+        let inner = self.inner_copies()?;
+        let attempt = || inner.read_copies(cid);
+        let copies = self.around.around(Operation::Get, Block::MAX_LEN as u64, &attempt).await?;
+        Ok(Copies { intact: copies.intact.map(|data| self.around.received(data)), ..copies })
+    }
+
+    async fn repair_copies(&self, block: &Block) -> Result<()> {
+        let inner = self.inner_copies()?;
+        let bytes = block.data.len() as u64;
+        self.around.before(std::slice::from_ref(&block.cid)).await?;
+        self.around.around(Operation::Put, bytes, &|| inner.repair_copies(block)).await
+    }
+}
