@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::transfer::Source;
+use super::transfer::{Source, is_full};
 use crate::backends::{ErrorKind, Presence};
 use crate::content::parse_node;
 use crate::metadata::checkpoint::Manifest;
@@ -17,7 +18,7 @@ use crate::replication::backend::registry::Registry;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{apart, plus};
 use crate::runtime::Bridge;
-use crate::types::{BackendId, Cid, Timestamp, cid};
+use crate::types::{BackendId, Block, Cid, Timestamp, cid};
 
 /// Interval between presence checks of a continuously reachable backend.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
@@ -132,10 +133,31 @@ fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>> {
     Ok(roots)
 }
 
-/// Verifies every block of a checkpoint against its CID. Corrupt blocks are deleted, because a
-/// re-upload would otherwise treat them as present.
+/// Reads a block, and repairs one of its copies from the other. Also returns whether it did.
+fn read_and_repair(source: &Source<'_>, id: &Cid) -> Result<(Bytes, bool)> {
+    let Some(copies) = source.backend.second_copies() else {
+        return Ok((source.block(id)?, false));
+    };
+    let found = source.call(copies.read_copies(id))?;
+    let intact = found.intact.map(|data| Block { cid: *id, data }).filter(Block::is_intact);
+    let Some(block) = intact else { return Ok((source.block(id)?, false)) };
+    if !found.needs_repair {
+        return Ok((block.data, false));
+    }
+
+    match source.call(copies.repair_copies(&block)) {
+        Err(error) if is_full(&error) => {
+            tracing::warn!(%error, cid = %id, "a checkpoint block has only one copy");
+            Ok((block.data, false))
+        }
+        repaired => repaired.map(|()| (block.data, true)),
+    }
+}
+
+/// Verifies every copy of each block of a checkpoint against its CID. Blocks without an intact copy
+/// are deleted, because a re-upload would otherwise treat them as present.
 ///
-/// Returns the number of corrupt or missing blocks. Their descendants are not checked.
+/// Returns the number of damaged blocks. The descendants of a lost one are not checked.
 pub(crate) fn read_back(
     source: &Source<'_>,
     manifest: &Manifest,
@@ -143,7 +165,11 @@ pub(crate) fn read_back(
 ) -> Result<u64> {
     let (mut todo, mut bad) = (roots(manifest, manifest_cid)?, 0);
     while let Some(id) = todo.pop() {
-        match source.block(&id) {
+        let read = read_and_repair(source, &id).map(|(data, was_repaired)| {
+            bad += u64::from(was_repaired);
+            data
+        });
+        match read {
             Ok(data) if id.codec() == cid::DAG_PB => {
                 let node =
                     parse_node(&id, &data).map_err(|e| std::io::Error::other(e.to_string()))?;

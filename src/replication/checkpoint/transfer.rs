@@ -2,9 +2,11 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::backends::{Backend, BackendError, Condition, ErrorKind, Presence};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
@@ -45,6 +47,39 @@ pub(crate) fn upload_missing(
         let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
         if due.is_empty() { Ok(()) } else { backend.put_many(&due).await }
     })
+}
+
+/// Gives the blocks of a checkpoint's files, and its manifest, a second copy where they lack one.
+pub(crate) fn upload_second_copies(
+    source: &Source<'_>,
+    paths: &[PathBuf],
+    manifest: Block,
+) -> Result<()> {
+    let Some(copies) = source.backend.second_copies() else { return Ok(()) };
+    let due = Mutex::new(Vec::<Block>::new());
+    let add = |block: &Block| {
+        let mut due = due.lock();
+        if copies.wants_second_copy(&block.cid) && due.iter().all(|one| one.cid != block.cid) {
+            due.push(block.clone());
+        }
+    };
+    let put = async |least_bytes: usize| {
+        let bytes: usize = due.lock().iter().map(|block| block.data.len()).sum();
+        if bytes < least_bytes {
+            return Ok(());
+        }
+        let blocks = std::mem::take(&mut *due.lock());
+        copies.put_second_copies(&blocks).await
+    };
+
+    for path in paths {
+        upload_with(source.bridge, path, async |batch| {
+            batch.iter().for_each(add);
+            put(BATCH_BYTES).await
+        })?;
+    }
+    add(&manifest);
+    source.call(put(1))
 }
 
 fn upload_with(
@@ -108,6 +143,10 @@ pub(crate) fn is_damage(error: &ReplicationError) -> bool {
     }
 }
 
+pub(crate) fn is_full(error: &ReplicationError) -> bool {
+    matches!(error, ReplicationError::Backend(error) if error.kind == ErrorKind::Full)
+}
+
 /// Turns a refused deletion into a success, where the objects that remain only take space.
 pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
     match result {
@@ -161,7 +200,18 @@ impl Source<'_> {
                 answer => return answer,
             }
         }
-        self.read(id)
+        match self.read(id) {
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
+                self.other_copy(id)?.ok_or_else(|| error.into())
+            }
+            answer => answer,
+        }
+    }
+
+    fn other_copy(&self, id: &Cid) -> Result<Option<bytes::Bytes>> {
+        let Some(copies) = self.backend.second_copies() else { return Ok(None) };
+        let found = self.call(copies.read_copies(id))?.intact;
+        Ok(found.filter(|data| cid::verify(id, data) == cid::Verdict::Match))
     }
 
     fn read(&self, id: &Cid) -> Result<bytes::Bytes> {

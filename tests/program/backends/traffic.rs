@@ -324,7 +324,8 @@ fn small_changes_upload_no_base_checkpoint() {
             assert!(!Shutdown::default().wait(Duration::from_millis(100)));
         }
     });
-    assert!(traffic.up < MIB);
+    // Each checkpoint is stored twice.
+    assert!(traffic.up < 2 * MIB);
     let mount = site.remount_empty(mount);
     for (n, data) in files.iter().enumerate() {
         assert!(fs::read(mount.path(&n.to_string())).unwrap() == *data, "{n}");

@@ -325,7 +325,8 @@ fn recovery_uses_newest_intact_checkpoint() {
     mount.umount().ok();
     let later = names().pop().unwrap();
     assert_ne!(newest, later);
-    // Corrupt the manifest that the newest name points to.
+    // Corrupt the only copy of the manifest that the newest name points to.
+    world.remove_second_copies("b");
     let cid = fs::read_to_string(&later).unwrap();
     let cid = cid.trim();
     let shard = &cid[cid.len() - 3..cid.len() - 1];
@@ -341,6 +342,7 @@ fn recovery_uses_newest_intact_checkpoint() {
     mount.umount().ok();
     fs::remove_dir_all(&again.dir).unwrap();
     // Corrupt every manifest.
+    world.remove_second_copies("b");
     flip(&manifest);
     for name in names() {
         let cid = fs::read_to_string(&name).unwrap();

@@ -69,6 +69,7 @@ fn damaged_newest_checkpoint_is_no_success() {
         mount.try_write(number).unwrap();
         mount.umount().ok();
     }
+    world.remove_second_copies("b");
     let delete = "grep -rla ^PAR1 b/blocks | grep -vFf earlier | xargs rm -v";
     assert_ne!(world.run_ok("sh", &["-c", delete]), "");
     let recovered = world.folder("recovered");

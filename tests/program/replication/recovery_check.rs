@@ -32,6 +32,7 @@ fn lost_checkpoint_files_are_uploaded_again() {
     mount.try_write(1).unwrap();
     volume.cairn(&["sync"]).ok();
     volume.cairn(&["checkpoint", "--now"]).ok();
+    world.remove_second_copies("b");
     let delete = "grep -rla ^PAR1 b/blocks | xargs rm -v";
     assert_ne!(world.run_ok("sh", &["-c", delete]), "");
     volume.cairn(&["heal"]).ok();

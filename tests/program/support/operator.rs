@@ -13,6 +13,11 @@ impl World {
         Volume { world: self, dir: self.path(name) }
     }
 
+    /// Leaves a directory backend with one copy of each checkpoint.
+    pub fn remove_second_copies(&self, backend: &str) {
+        self.run_ok("find", &[&format!("{backend}/packs"), "-name", "*-second*", "-delete"]);
+    }
+
     /// Recovers from a directory backend into a new folder.
     pub fn recover(&self, backend: &str, folder: &str) -> (Volume<'_>, Run) {
         let volume = self.folder(folder);

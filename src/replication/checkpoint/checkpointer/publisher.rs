@@ -16,7 +16,8 @@ use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::checkpoint::transfer::{
-    Source, relist, unless_deletion_is_refused, upload, upload_missing,
+    Source, is_full, relist, unless_deletion_is_refused, upload, upload_missing,
+    upload_second_copies,
 };
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
@@ -505,6 +506,7 @@ impl<'c> Publisher<'c> {
         failpoint::reach("checkpoint.upload.files");
         source.call(backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
         failpoint::reach("checkpoint.upload.manifest");
+        self.add_second_copies(source, &head, have)?;
         if !is_there {
             if start.elapsed() >= SLOW_UPLOAD && !self.check_with_head(source)? {
                 return Ok(());
@@ -530,6 +532,25 @@ impl<'c> Publisher<'c> {
             checkpointer.registry.upkeep.note(id, Topic::Trimming, &trimmed);
         }
         unless_deletion_is_refused(trimmed)
+    }
+
+    /// Stores the files after checkpoint `have` and the manifest again, if there is room.
+    fn add_second_copies(&self, source: &Source<'_>, head: &Head, have: u64) -> Result<()> {
+        if self.uses_reserve {
+            return Ok(());
+        }
+        let dir = &self.checkpointer.options.dir;
+        let files = head.manifest.files().filter(|file| file.sequence > have);
+        let paths: Vec<_> = files.map(|file| dir.join(Manifest::local_name(file))).collect();
+        let manifest = Block { cid: head.cid, data: head.bytes.clone() };
+        match upload_second_copies(source, &paths, manifest) {
+            // The next read-back adds what is missing.
+            Err(error) if is_missing(&error) || is_full(&error) => {
+                tracing::debug!(%error, backend = %self.id, "the checkpoint has no second copy");
+                Ok(())
+            }
+            added => added,
+        }
     }
 
     /// Removes old manifest names, and conflicts that `published` has resolved or superseded.
