@@ -5,6 +5,7 @@ quirks, and each request is appended to DIRECTORY/requests.
 """
 
 import http.client
+import random
 import re
 import sys
 import threading
@@ -75,6 +76,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def refusal(self, quirks):
         """Returns the status and code with which an imitated store rejects this request."""
+        if "flaky" in quirks and random.random() < 0.05:
+            return 500, "InternalError"
         if "no-batch-delete" in quirks and self.command == "POST":
             return 501, "NotImplemented"
         if "no-deletes" in quirks and self.command == "DELETE":

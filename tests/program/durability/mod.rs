@@ -2,6 +2,7 @@
 
 pub mod corruption;
 mod crash;
+mod damaged_backend;
 mod failpoints;
 mod journal;
 mod no_space;

@@ -58,3 +58,19 @@ impl Login {
 pub(crate) fn forget_rejected_passwords() {
     REJECTIONS.lock().clear();
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_rejected_password_is_paused() {
+        let login = |secret| Login::new("paused.invalid", &HeaderValue::from_static(secret));
+        login("old").note_rejection();
+        assert!(login("old").is_paused());
+        assert!(!login("new").is_paused());
+
+        login("old").note_acceptance();
+        assert!(!login("old").is_paused());
+    }
+}

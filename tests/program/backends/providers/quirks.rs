@@ -11,7 +11,7 @@ use super::{
     spec, wait, write_private,
 };
 use crate::support::{
-    Cloud, CloudKind, DavKind, DavServer, Proxy, Random, S3Server, SECRET, World, free_port,
+    Cloud, CloudKind, DavKind, DavServer, Proxy, Random, S3Server, SECRET, World, free_port, sized,
     wait_until, write_files,
 };
 
@@ -181,6 +181,75 @@ fn archived_objects_are_replaced_and_the_backend_stays_up() {
     let mount = drill.mount_with(&["--read-only"]);
     crate::support::all_read(&mount.at, 8);
     assert!(fs::read(mount.path("large")).unwrap() == large);
+}
+
+#[test]
+fn recovery_stops_at_archived_objects_and_succeeds_once_they_thaw() {
+    let world = World::mountable();
+    let server = s3(&world);
+    let proxy = Quirks::start(&world, server.port(), "");
+    let url = server.url_by(proxy.fake.port(), "p", "");
+    let mount = world.volume_on(std::slice::from_ref(&url), POLICY).mount();
+    write_files(&mount.at, 0..8);
+    mount.umount().ok();
+
+    proxy.set("archive");
+    let drill = world.folder("drill");
+    drill.cairn(&["recover", "--from", &url]).fails(1, &["archived", "rclone backend restore"]);
+    proxy.set("");
+    drill.cairn(&["recover", "--from", &url]).ok();
+    crate::support::all_read(&drill.mount_with(&["--read-only"]).at, 8);
+}
+
+#[test]
+fn recovery_and_backups_outlast_failed_requests() {
+    let world = World::mountable();
+    let server = s3(&world);
+    let proxy = Quirks::start(&world, server.port(), "");
+    let url = server.url_by(proxy.fake.port(), "p", "");
+    let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
+    let mount = volume.mount();
+    write_files(&mount.at, 0..8);
+    mount.umount().ok();
+
+    proxy.set("flaky");
+    for round in 0..sized(4, 20) {
+        let drill = world.folder(&format!("drill{round}"));
+        drill.cairn(&["recover", "--from", &url]).ok();
+        let target = server.url_by(proxy.fake.port(), &format!("backups{round}"), "");
+        volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
+        let restored = world.path(&format!("restored{round}"));
+        world.cairn_ok(&[
+            "backup",
+            "restore",
+            "--from",
+            &target,
+            "--to",
+            restored.to_str().unwrap(),
+        ]);
+        crate::support::all_read(&restored, 8);
+    }
+    assert!(proxy.requests().contains(" 500 imitated"));
+}
+
+#[test]
+fn keys_that_cannot_delete_serve_a_backend_and_backups() {
+    let world = World::mountable();
+    let server = s3(&world);
+    let proxy = Quirks::start(&world, server.port(), "no-deletes");
+    let url = server.url_by(proxy.fake.port(), "p", "&collect=0");
+    let volume = world.volume_on(&[url], "min=2,target=2,on_degraded=fail");
+    let mount = volume.mount();
+    for n in 0..12 {
+        mount.try_write(n).unwrap();
+        volume.cairn(&["checkpoint", "--now"]).ok();
+    }
+
+    let target = server.url_by(proxy.fake.port(), "backups", "");
+    for _ in 0..2 {
+        volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
+    }
+    assert!(proxy.requests().contains("-released 200"));
 }
 
 #[test]

@@ -493,6 +493,20 @@ async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
 }
 
 #[tokio::test]
+async fn pack_with_few_but_large_dead_blocks_is_compacted() {
+    let fixture = Fixture::new();
+    let (_, backend) = fixture.open();
+    let blocks = [block(1, 1000), block(2, 10), block(3, 10)];
+    backend.put_many(&blocks).await.unwrap();
+    let before = backend.pack_of(&blocks[1].cid);
+    backend.delete(&blocks[0].cid).await.unwrap();
+
+    while backend.compact().await.unwrap() {}
+    assert_ne!(backend.pack_of(&blocks[1].cid), before);
+    assert_eq!(backend.get(&blocks[1].cid, None).await.unwrap(), blocks[1].data);
+}
+
+#[tokio::test]
 async fn block_deleted_elsewhere_is_absent_until_put() {
     let fixture = Fixture::new();
     let ((_, one), (pack_store, two)) = (fixture.open(), fixture.open());

@@ -1,0 +1,149 @@
+//! Damage to one object of a backend never costs the volume.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::support::{
+    Random, Volume, World, content, has_block_of, seed, sized, wait_until, write_files,
+};
+
+const POLICY: &str = "min=2,target=2";
+/// Each of these files is one block.
+const FILES: usize = 7;
+
+/// Returns the files below `directories` that are not empty.
+fn objects(world: &World, directories: &[&str]) -> Vec<PathBuf> {
+    let listed = world.run_ok("find", &[directories, &["-type", "f", "-size", "+0"]].concat());
+    let mut paths: Vec<PathBuf> = listed.lines().map(|name| world.path(name)).collect();
+    paths.sort();
+    paths
+}
+
+fn second_copies(world: &World) -> Vec<PathBuf> {
+    let mut packs = objects(world, &["b/packs"]);
+    packs.retain(|path| path.file_name().unwrap().to_str().unwrap().contains("-second"));
+    packs
+}
+
+fn flip(path: &Path, at: u64) {
+    let mut permissions = fs::metadata(path).unwrap().permissions();
+    std::os::unix::fs::PermissionsExt::set_mode(&mut permissions, 0o600);
+    fs::set_permissions(path, permissions).unwrap();
+    let byte = fs::read(path).unwrap()[at as usize];
+    fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte ^ 1], at).unwrap();
+}
+
+/// Returns an unmounted volume on the backend `b`, whose checkpoint has a base and a delta.
+fn volume_with_history(world: &World) -> Volume<'_> {
+    let volume = world.volume(&["b"], POLICY);
+    let mount = volume.mount();
+    write_files(&mount.at, 0..FILES - 1);
+    volume.cairn(&["checkpoint", "--base"]).ok();
+    write_files(&mount.at, FILES - 1..FILES);
+    volume.cairn(&["sync"]).ok();
+    mount.umount().ok();
+    volume
+}
+
+/// Recovers from `b` alone. Returns the number of files that read back, none of them wrong.
+fn recover_files(world: &World, label: &str) -> usize {
+    let volume = world.folder("recovered");
+    let run = volume.cairn(&["recover", "--from", &world.backend_url("b")]);
+    assert!([0, 6].contains(&run.code), "{label}: {run:#?}");
+    let (mount, _) = volume.mount_apart(&["--read-only"]);
+    let read = (0..FILES).filter_map(|n| Some((n, fs::read(mount.path(&format!("f{n}"))).ok()?)));
+    let intact = read.inspect(|(n, bytes)| assert!(*bytes == content(*n), "{label}: f{n}")).count();
+    mount.kill();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    intact
+}
+
+#[test]
+fn damage_to_any_block_or_pack_costs_only_the_files_in_it() {
+    let world = World::mountable();
+    volume_with_history(&world);
+    let mut trials = Vec::new();
+    for path in objects(&world, &["b/blocks", "b/packs"]) {
+        let len = fs::metadata(&path).unwrap().len();
+        trials.extend([Some(0), Some(len / 2), Some(len - 1), None].map(|at| (path.clone(), at)));
+    }
+    assert!(trials.len() > 40);
+    fastrand::Rng::with_seed(seed()).shuffle(&mut trials);
+
+    for (path, flipped) in trials.iter().take(sized(12, usize::MAX)) {
+        let intact = fs::read(path).unwrap();
+        let has_file = |n: &usize| intact.windows(64).any(|part| part == &content(*n)[..64]);
+        let files_in_it = (0..FILES).filter(has_file).count();
+        match flipped {
+            Some(at) => flip(path, *at),
+            None => fs::remove_file(path).unwrap(),
+        }
+
+        let label = format!("{} at {flipped:?}", path.display());
+        let may_lose = if flipped.is_some() { files_in_it.min(1) } else { files_in_it };
+        assert!(recover_files(&world, &label) >= FILES - may_lose, "{label}");
+        fs::write(path, intact).unwrap();
+    }
+}
+
+#[test]
+fn recovery_needs_neither_the_first_copy_of_a_table_nor_the_pack_head() {
+    let world = World::mountable();
+    volume_with_history(&world);
+    let tables = world.run_ok("grep", &["-rla", "^PAR1", "b/blocks"]);
+    assert!(tables.lines().count() > 4, "{tables}");
+    for name in tables.lines().chain(["b/packs/head"]) {
+        flip(&world.path(name), 20);
+    }
+    assert_eq!(recover_files(&world, "every table"), FILES);
+}
+
+#[test]
+fn second_copies_are_added_at_a_mount_and_repaired_by_a_scrub() {
+    let world = World::mountable();
+    let volume = volume_with_history(&world);
+    // A backend of an earlier release has none.
+    world.remove_second_copies("b");
+    let mount = volume.mount();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    wait_until("the mount adds second copies", || !second_copies(&world).is_empty());
+
+    for path in second_copies(&world) {
+        let len = fs::metadata(&path).unwrap().len();
+        fs::write(&path, vec![0; len as usize]).unwrap();
+    }
+    world.cairn(&["pin", "verify", &mount.text(""), "--wait"]).ok();
+    mount.kill();
+    world.run_ok("sh", &["-c", "grep -rla ^PAR1 b/blocks | xargs rm"]);
+    assert_eq!(recover_files(&world, "after the scrub"), FILES);
+}
+
+#[test]
+fn gc_names_the_lost_file_that_stops_it() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], POLICY);
+    let mount = volume.mount();
+    fs::write(mount.path("wedding"), Random::new(1).bytes(3 << 20)).unwrap();
+    volume.cairn(&["snapshot", "create", "kept"]).ok();
+    volume.cairn(&["sync"]).ok();
+    mount.umount().ok();
+    let root = world.run_ok("find", &["b/blocks", "-name", "bafybei*"]);
+    flip(&world.path(root.trim()), 20);
+
+    let volume = world.folder("recovered");
+    volume.cairn(&["recover", "--from", &world.backend_url("b")]).may_fail();
+    let (mount, _) = volume.mount_apart(&[]);
+    fs::remove_file(mount.path("wedding")).unwrap();
+    let run = volume.cairn(&["gc", "--run", "--no-grace"]);
+    assert!(format!("{}{}", run.stdout, run.stderr).contains("kept/wedding"), "{run:#?}");
+
+    volume.cairn(&["snapshot", "rm", "kept"]).ok();
+    fs::write(mount.path("scratch"), content(1)).unwrap();
+    volume.cairn(&["sync"]).may_fail();
+    fs::remove_file(mount.path("scratch")).unwrap();
+    wait_until("GC frees the deleted file", || {
+        volume.cairn(&["gc", "--run", "--no-grace"]).may_fail();
+        !has_block_of(&world.path("b"), 1)
+    });
+}
