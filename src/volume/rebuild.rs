@@ -37,6 +37,8 @@ const STAGE: &str = "rebuild";
 /// The commit marker. It contains the name of the folder for the old metadata, or is empty to
 /// discard it.
 const READY: &str = "ready";
+/// Is present if the new metadata has the same tree as the old.
+const SAME_TREE: &str = "same-tree";
 
 /// The result of an attempt to fast-forward.
 pub(crate) enum Outcome {
@@ -74,8 +76,10 @@ pub(crate) fn finish(dir: &Path) -> Result<()> {
             }
         }
         rename_if_present(&Config::path(&stage), &Config::path(dir))?;
-        // The new tree knows none of the staged files, and would delete them.
-        rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
+        if !stage.join(SAME_TREE).try_exists()? {
+            // The new tree knows none of the staged files, and would delete them.
+            rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
+        }
         // Blocks that the old tree marked for deletion get a new grace period.
         remove_all(&dir.join("collect"))?;
         File::open(dir)?.sync_all()?;
@@ -296,6 +300,50 @@ pub(crate) fn switch(
     stage.adopt_settings((dir, old.0), &recovered, survey)?;
     stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")?;
     Ok(recovered.unsent)
+}
+
+/// What [`check_tables`] has found.
+pub(crate) enum Tables {
+    Intact,
+    /// Only the block index was damaged. This says how it was rebuilt.
+    Repaired(String),
+    /// It takes [`repair_metadata`].
+    Damaged,
+}
+
+/// Reads all metadata, and rebuilds a damaged block index from the block store, which loses nothing.
+///
+/// # Errors
+/// `Busy` if the volume is in use.
+pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
+    let profile: Profile = Identity::load(dir)?.profile.parse().map_err(failed)?;
+    let _lock = Lock::take(dir)?;
+    finish(dir)?;
+    let meta = dir.join("meta");
+    // Opening the volume reports metadata that is missing or does not open.
+    let Some(Ok(old)) = meta.is_dir().then(|| EmbeddedEngine::open(&meta, ENGINE_CACHE)) else {
+        return Ok(Tables::Intact);
+    };
+    if !old.are_rows_intact().map_err(failed)? {
+        return Ok(Tables::Damaged);
+    }
+    if old.is_block_index_intact().map_err(failed)? {
+        return Ok(Tables::Intact);
+    }
+
+    let stage = dir.join(STAGE);
+    fs::create_dir(&stage).and_then(|()| fs::write(stage.join(SAME_TREE), "")).map_err(failed)?;
+    let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE).map_err(failed)?;
+    old.copy_rows(&new).map_err(failed)?;
+    let index = EngineIndex { engine: Arc::new(new) };
+    reindex(&dir.join("store"), u64::from(profile.chunk_size), &index).map_err(failed)?;
+    index.engine.persist().map_err(failed)?;
+    drop((old, index));
+
+    File::open(&stage).and_then(sync_filesystem).map_err(failed)?;
+    replace_file(&stage.join(READY), b"", 0o600).map_err(failed)?;
+    finish(dir)?;
+    Ok(Tables::Repaired("rebuilt the damaged index of local blocks; no change is lost".into()))
 }
 
 /// Rebuilds damaged metadata from the folder's own newest checkpoint and block store, without a

@@ -220,6 +220,9 @@ impl<'a> Diagnosis<'a> {
         let own = |remedy: String| Finding::new(&*condition.detail, remedy);
         let cause = |finding: Option<Finding>| finding.map(|one| one.causing(&condition.detail));
         match condition.kind {
+            ConditionKind::MetadataDamaged => {
+                own(format!("Unmount the volume, and run {}.", self.command("fsck --repair")))
+            }
             ConditionKind::Fenced => {
                 own(format!("{} to load the newer changes or see the conflict.", self.remount()))
             }

@@ -7,7 +7,7 @@ use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::types::error::{ErrorCode, Result};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::identity::Lock;
-use crate::volume::rebuild::repair_metadata;
+use crate::volume::rebuild::{Tables, check_tables, repair_metadata};
 use crate::volume::startup::Intent;
 
 /// Number of repaired problems that are listed.
@@ -40,19 +40,21 @@ fn describe(report: &FsckReport, target: &Target) -> Vec<String> {
     lines
 }
 
-/// Rebuilds the metadata of an unmounted volume if it cannot be opened. Returns a description of
+/// Rebuilds the metadata of an unmounted volume if it is damaged. Returns a description of
 /// the rebuild.
 fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<String>> {
     if Lock::is_held(target.volume()) {
         return Ok(None);
     }
-    match target.open(Intent::Inspect) {
-        Ok(volume) => Ok(volume.close().map(|()| None)?),
-        Err(failure) if failure.code == ErrorCode::Damaged => {
-            let description = repair_metadata(target.volume())?;
-            output.note(&description);
-            Ok(Some(description))
-        }
-        Err(failure) => Err(failure),
-    }
+    let description = match check_tables(target.volume())? {
+        Tables::Repaired(description) => description,
+        Tables::Damaged => repair_metadata(target.volume())?,
+        Tables::Intact => match target.open(Intent::Inspect) {
+            Ok(volume) => return Ok(volume.close().map(|()| None)?),
+            Err(failure) if failure.code == ErrorCode::Damaged => repair_metadata(target.volume())?,
+            Err(failure) => return Err(failure),
+        },
+    };
+    output.note(&description);
+    Ok(Some(description))
 }

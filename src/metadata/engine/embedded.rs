@@ -8,6 +8,7 @@ mod external_sort;
 mod free_space;
 mod legacy_journal;
 mod lsm_tree;
+mod salvage;
 mod versioned_rows;
 mod wal;
 
@@ -189,6 +190,10 @@ impl Engine for EmbeddedEngine {
 
     fn reclaiming(&self) -> Box<dyn Send> {
         Box::new(Arc::clone(&self.space.reclaimers))
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.tree.damage.get().cloned()
     }
 
     fn admit(&self) -> Result<()> {

@@ -66,6 +66,12 @@ pub trait Engine: Send + Sync + 'static {
         0
     }
 
+    /// Describes the first damage that a read has met, if there was any.
+    #[doc(hidden)]
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
     /// Returns a guard under which any commit may use the disk space that is kept for deletions.
     #[doc(hidden)]
     fn reclaiming(&self) -> Box<dyn Send> {

@@ -13,7 +13,13 @@ use crate::volume::schedule_log::ALARM_PREFIX;
 /// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
 ///
 /// They use the existing alarm kinds, so hooks that are already configured receive them.
-const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
+const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 6] = [
+    (
+        ConditionKind::MetadataDamaged,
+        AlarmKind::Corrupt,
+        false,
+        "unmount the volume, and run `cairn fsck --repair --volume DIR`",
+    ),
     (
         ConditionKind::Fenced,
         AlarmKind::BelowMin,

@@ -9,6 +9,7 @@ use crate::types::{BackendId, Timestamp};
 pub(super) struct SafetyFacts {
     /// Without the local store.
     pub backends: Vec<BackendFacts>,
+    pub metadata_damage: Option<String>,
     pub has_content: bool,
     /// Includes the files that only snapshots keep.
     pub total_files: u64,

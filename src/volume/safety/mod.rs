@@ -193,6 +193,7 @@ impl Assessor {
 
         SafetyFacts {
             backends: backends.collect(),
+            metadata_damage: self.namespace.engine().damage(),
             has_content: stats.files > 0 || stats.directories > 1,
             total_files: stats.files.max(coverage.files(|_| true)),
             unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places)),

@@ -15,7 +15,8 @@ const STALE_AFTER_MS: u64 = 15_000;
 type Rule = fn(&SafetyFacts) -> Option<String>;
 
 /// The most serious first.
-const RULES: [(ConditionKind, Rule); 14] = [
+const RULES: [(ConditionKind, Rule); 15] = [
+    (ConditionKind::MetadataDamaged, metadata_damaged),
     (ConditionKind::Fenced, fenced),
     (ConditionKind::Conflict, conflict),
     (ConditionKind::UnreadableFiles, unreadable_files),
@@ -96,6 +97,13 @@ fn is_writer(facts: &SafetyFacts) -> bool {
 
 fn files_have(count: u64) -> String {
     counted(count, "file has", "files have")
+}
+
+fn metadata_damaged(facts: &SafetyFacts) -> Option<String> {
+    facts
+        .metadata_damage
+        .as_ref()
+        .map(|damage| format!("The local metadata is damaged ({damage})."))
 }
 
 fn fenced(facts: &SafetyFacts) -> Option<String> {

@@ -495,3 +495,28 @@ fn verification_finds_damage_in_any_leaf() {
         wait_until("the leaf is repaired", || is_leaf(&block));
     }
 }
+
+#[test]
+fn damaged_block_index_is_reported_and_rebuilt_without_loss() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1");
+    let mount = volume.mount();
+    let files = (0..1500).map(|n| (format!("f{n}"), format!("{n:2000}")));
+    files.clone().for_each(|(name, text)| fs::write(mount.path(&name), text).unwrap());
+    mount.umount().ok();
+    let tables = fs::read_dir(volume.dir.join("meta/keyspaces/2/tables")).unwrap();
+    let tables = tables.map(|entry| entry.unwrap().path());
+    flip(&tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap());
+
+    let mount = volume.mount();
+    let failures = files.clone().filter(|(name, _)| fs::read(mount.path(name)).is_err()).count();
+    assert!(failures > 0);
+    assert!(volume.conditions().contains(&"metadata_damaged".to_owned()));
+    wait_until("the alarm is raised", || volume.alarm("metadata_damaged").is_some());
+    mount.kill();
+
+    volume.cairn(&["fsck", "--repair"]).fails(0, &["no change is lost"]);
+    let mount = volume.mount();
+    files.for_each(|(name, text)| assert_eq!(fs::read_to_string(mount.path(&name)).unwrap(), text));
+    assert!(!volume.conditions().contains(&"metadata_damaged".to_owned()));
+}

@@ -32,6 +32,18 @@ pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
     MetadataError::Storage(text)
 }
 
+/// Returns whether a read has failed because a table is damaged.
+pub(super) fn is_damage(error: &fjall::Error) -> bool {
+    match error {
+        fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) => {
+            io.raw_os_error() == Some(libc::EIO)
+                || matches!(io.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+        }
+        fjall::Error::Storage(_) | fjall::Error::Decompress(_) => true,
+        _ => false,
+    }
+}
+
 /// Converts an error from opening the engine. It counts as corruption unless it has an external
 /// cause.
 pub(super) fn open_error(error: &fjall::Error) -> MetadataError {

@@ -8,14 +8,14 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fjall::{AbstractTree, Database, Keyspace, PersistMode, Readable, Snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use super::errors::{open_error, storage_error};
+use super::errors::{is_damage, open_error, storage_error};
 use super::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 use super::wal::{Replayed, Wal};
 use crate::metadata::engine::row_buffer::{Row, rows_in};
@@ -24,7 +24,7 @@ use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 
 /// Key of the log position up to which tables are flushed, stored as a big-endian u64.
-const LOG_KEY: &[u8] = b"Flog";
+pub(super) const LOG_KEY: &[u8] = b"Flog";
 /// Number of sealed memtables at which writers block before starting a transaction (backpressure).
 /// At one more, the commit itself blocks, along with everything that needs its lock.
 const MAX_SEALED_MEMTABLES: usize = 2;
@@ -43,6 +43,8 @@ pub(super) struct LsmTree {
     /// The block index: written in bulk, read by exact key.
     pub blocks: Keyspace,
     pub log: Wal,
+    /// The first damage that a read has met.
+    pub damage: OnceLock<String>,
     /// Newest first. The newest memtable receives commits.
     memtables: RwLock<Arc<VecDeque<Arc<Memtable>>>>,
     /// Size at which a memtable and its log file are sealed.
@@ -102,14 +104,14 @@ impl Drop for Memtable {
 fn value_in<'m>(
     memtables: impl IntoIterator<Item = (&'m Arc<Memtable>, usize)>,
     key: &[u8],
-    below: impl FnOnce() -> fjall::Result<Option<fjall::Slice>>,
+    below: impl FnOnce() -> Result<Option<fjall::Slice>>,
 ) -> Result<Option<Vec<u8>>> {
     for (memtable, watermark) in memtables {
         if let Some((_, value)) = memtable.rows.read().get(key, watermark) {
             return Ok(value.map(<[u8]>::to_vec));
         }
     }
-    Ok(below().map_err(|e| storage_error(&e))?.map(|value| value.to_vec()))
+    Ok(below()?.map(|value| value.to_vec()))
 }
 
 impl LsmTree {
@@ -134,11 +136,22 @@ impl LsmTree {
         })?;
         let (memtables, sealed, changed) =
             (Arc::new(memtables).into(), sealed.into(), Condvar::new());
-        Ok(Self { database, rows, blocks, log, memtables, memtable_bytes, sealed, changed })
+        let damage = OnceLock::new();
+        Ok(Self { database, rows, blocks, log, damage, memtables, memtable_bytes, sealed, changed })
     }
 
     fn keyspace(&self, key: &[u8]) -> &Keyspace {
         if is_block_index_key(key) { &self.blocks } else { &self.rows }
+    }
+
+    fn read_error(&self, error: &fjall::Error) -> MetadataError {
+        if !is_damage(error) {
+            return storage_error(error);
+        }
+        self.damage.get_or_init(|| error.to_string());
+        MetadataError::Storage(format!(
+            "a table is damaged ({error}); unmount, and run `cairn fsck --repair`"
+        ))
     }
 
     /// Returns the total size of all memtables, in bytes.
@@ -149,7 +162,8 @@ impl LsmTree {
     /// Returns the latest committed value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let memtables = Arc::clone(&self.memtables.read());
-        value_in(memtables.iter().map(|one| (one, LATEST)), key, || self.keyspace(key).get(key))
+        let below = || self.keyspace(key).get(key).map_err(|error| self.read_error(&error));
+        value_in(memtables.iter().map(|one| (one, LATEST)), key, below)
     }
 
     /// Takes a snapshot. Must not be called during a commit.
@@ -310,7 +324,7 @@ impl View<'_> {
             return scan_over((|| memtable.rows.read(), watermark), range, lower, visit);
         }
         for row in self.tables.range(self.tree.keyspace(range.0), range.0..range.1) {
-            let (key, value) = row.into_inner().map_err(|e| storage_error(&e))?;
+            let (key, value) = row.into_inner().map_err(|error| self.tree.read_error(&error))?;
             if visit(&key, &value).is_break() {
                 break;
             }
@@ -321,7 +335,8 @@ impl View<'_> {
 
 impl Reader for View<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        value_in(self.layers(), key, || self.tables.get(self.tree.keyspace(key), key))
+        let below = || self.tables.get(self.tree.keyspace(key), key);
+        value_in(self.layers(), key, || below().map_err(|error| self.tree.read_error(&error)))
     }
 
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {

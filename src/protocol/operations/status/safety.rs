@@ -244,7 +244,7 @@ pub struct Condition {
 }
 
 named_enum! {
-    /// The kinds of [`Condition`], the most serious first.
+    /// The kinds of [`Condition`].
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
     #[non_exhaustive]
@@ -273,6 +273,8 @@ named_enum! {
         RecoveryCheckFailed = "recovery_check_failed",
         /// The blocks of some recovered files have not been looked for yet.
         RecoveryUnverified = "recovery_unverified",
+        /// A read has met damage in the local metadata.
+        MetadataDamaged = "metadata_damaged",
     }
 }
 
@@ -290,7 +292,10 @@ impl ConditionKind {
     /// Returns whether the condition needs an operator, because replication alone cannot clear it.
     #[must_use]
     pub fn needs_operator(self) -> bool {
-        matches!(self, Self::Fenced | Self::Conflict | Self::UnreadableFiles)
+        matches!(
+            self,
+            Self::Fenced | Self::Conflict | Self::UnreadableFiles | Self::MetadataDamaged
+        )
     }
 }
 

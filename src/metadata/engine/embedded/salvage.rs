@@ -1,0 +1,71 @@
+//! Finds damage in the tables, and copies what it has not reached.
+
+use std::ops::ControlFlow;
+
+use super::EmbeddedEngine;
+use super::lsm_tree::{LOG_KEY, is_block_index_key};
+use super::versioned_rows::Visit;
+use crate::metadata::engine::traits::{Commit, Engine, Reader};
+use crate::metadata::error::{MetadataError, Result};
+
+/// The size of one transaction of a copy.
+const BATCH_BYTES: usize = 4 << 20;
+
+impl EmbeddedEngine {
+    /// Visits the rows of the block index, or all others.
+    fn scan_part(&self, is_block_index: bool, visit: &mut Visit<'_>) -> Result<()> {
+        let view = self.view();
+        // Every key starts with a letter.
+        let mut kinds = (0..u8::MAX).filter(|kind| is_block_index_key(&[*kind]) == is_block_index);
+        kinds.try_for_each(|kind| view.scan(&[kind], &[kind + 1], visit))
+    }
+
+    fn is_part_intact(&self, is_block_index: bool) -> Result<bool> {
+        match self.scan_part(is_block_index, &mut |_, _| ControlFlow::Continue(())) {
+            Err(_) if self.damage().is_some() => Ok(false),
+            scanned => scanned.map(|()| true),
+        }
+    }
+
+    /// Reads everything but the block index, and returns whether that succeeds.
+    pub(crate) fn are_rows_intact(&self) -> Result<bool> {
+        self.is_part_intact(false)
+    }
+
+    /// Reads the block index, and returns whether that succeeds.
+    pub(crate) fn is_block_index_intact(&self) -> Result<bool> {
+        self.is_part_intact(true)
+    }
+
+    /// Copies everything but the block index into the new engine `to`.
+    pub(crate) fn copy_rows(&self, to: &Self) -> Result<()> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut outcome = Ok(());
+        self.scan_part(false, &mut |key, value| {
+            // The new engine has a log of its own.
+            if key != LOG_KEY && outcome.is_ok() {
+                bytes += key.len() + value.len();
+                batch.push((key.to_vec(), value.to_vec()));
+            }
+            if bytes >= BATCH_BYTES {
+                bytes = 0;
+                outcome = to.put_all(&std::mem::take(&mut batch));
+            }
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        outcome.and_then(|()| to.put_all(&batch))
+    }
+
+    fn put_all(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
+        self.admit()?;
+        let mut transaction = self.begin()?;
+        for (key, value) in rows {
+            transaction.put(key, value);
+        }
+        match transaction.commit()? {
+            Commit::Done => Ok(()),
+            Commit::Conflict => Err(MetadataError::Invalid("the new engine is in use")),
+        }
+    }
+}
