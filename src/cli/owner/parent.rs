@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn only_leading_parents_are_resolved() {
-        let resolve = |word: &str| without_parents(word.as_ref(), Path::new("/root/work"));
+        let resolve = |word: &str| without_parents(word.as_ref(), Path::new("/var/admin"));
         assert_eq!(resolve("../../srv/a"), "/srv/a");
         assert_eq!(resolve("--to=../../../srv"), "--to=/srv");
         for word in ["a/../b", "..name", "--exclude=a=../b", "x=../y", ""] {
