@@ -345,6 +345,15 @@ pub(crate) fn open_with_folder(
     (open_encoded(spec, false, None, None, Some(&slot)), slot.into_inner())
 }
 
+/// Returns the files of an existing backend as they are stored, if its kind stores files.
+pub(super) fn open_folder(
+    spec: &BackendSpec,
+) -> Result<Option<Arc<dyn PlainFolder>>, BackendError> {
+    let slot = PlainFolderSlot::default();
+    open_parsed(spec, parse_spec(spec)?, false, (None, None), Some(&slot))?;
+    Ok(slot.into_inner())
+}
+
 fn open_encoded(
     spec: &BackendSpec,
     create: bool,

@@ -25,7 +25,7 @@ use super::startup::{Intent, StartOptions};
 use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
-use crate::backends::{Backend, BackendSpec, Topic, pinned_disk};
+use crate::backends::{Backend, BackendSpec, Topic, archived_error, has_met_archived, pinned_disk};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
@@ -284,6 +284,14 @@ impl Discovered {
         Ok(Self { named, source: source.backend, addresses, survey, saved })
     }
 
+    /// Returns the error for a backend that has archived objects. What is missing may be in them, so it
+    /// must be neither rolled back nor reported as lost.
+    fn archived(&self) -> Option<Error> {
+        let mut backends = self.addresses.iter().zip(&self.survey.backends);
+        let (spec, one) = backends.find(|(_, one)| has_met_archived(&*one.backend))?;
+        Some(archived_error(ErrorCode::Failed, spec, &*one.backend))
+    }
+
     /// Matches a checkpoint's backends with those that were found. Returns them, and the survey with
     /// their ids.
     pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<(KnownBackends, Survey)> {
@@ -316,9 +324,9 @@ fn load(
     found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
     let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
-    let loaded = loaded.map_err(|error| archived(&found.survey).unwrap_or(cannot_load(error)))?;
+    let loaded = loaded.map_err(|error| found.archived().unwrap_or(cannot_load(error)))?;
     let (backends, survey) = found.identify(&options.from, loaded.recovered.backends.clone())?;
-    let Discovered { named, source, saved, .. } = found;
+    let Discovered { named, source, saved, .. } = &found;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
     let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
@@ -337,7 +345,7 @@ fn load(
     note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
 
     let dirs = (checkpoints.as_path(), &*dir.join("events"));
-    recover_events(&source, &recovered.manifest, dirs, &namespace, &survey.bridge)
+    recover_events(source, &recovered.manifest, dirs, &namespace, &survey.bridge)
         .map_err(failed)?;
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
@@ -352,7 +360,7 @@ fn load(
         || gaps.has_unreadable_files
         || has_lost_checkpoint
         || lost_changes.is_some();
-    if let Some(error) = archived(&survey).filter(|_| has_gaps) {
+    if let Some(error) = has_gaps.then(|| found.archived()).flatten() {
         return Err(error);
     }
     let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
@@ -382,22 +390,7 @@ fn load(
         conflicts: 0,
         wholeness,
     };
-    Ok((recovery, backends.specs, saved))
-}
-
-/// Returns the error for a backend that has archived objects. What is missing may be in them, so it
-/// must be neither rolled back nor reported as lost.
-fn archived(survey: &Survey) -> Option<Error> {
-    let has_archived = |one: &&Surveyed| {
-        one.backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
-    };
-    let location = survey.backends.iter().find(has_archived)?.backend.location();
-    let problem = format!("objects in {location} are archived, and cannot be read until they thaw");
-    Some(failed(problem).with_hint(
-        "restore everything below that address, then run this again; on S3, use `rclone backend \
-         restore REMOTE:BUCKET/PREFIX -o priority=Bulk -o lifetime=7`; on Azure, `rclone settier \
-         Cool REMOTE:CONTAINER/PREFIX`",
-    ))
+    Ok((recovery, backends.specs, found.saved))
 }
 
 fn lacks_names(surveyed: &Surveyed) -> bool {

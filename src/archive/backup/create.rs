@@ -98,6 +98,9 @@ pub(crate) struct Created {
     pub encrypted: bool,
     /// Number of existing parts that could not be reused without the private key.
     pub unknown_parts: u64,
+    /// Number of existing parts that were not reused, because their data is archived or gone.
+    #[serde(default)]
+    pub unavailable_parts: u64,
     pub unreadable: Problems,
     /// Number of paths that were excluded. A directory counts once.
     #[serde(default)]
@@ -553,7 +556,8 @@ pub(crate) fn create(
     target.repair_config(true)?;
     target.repair_heads(None)?;
     let cache = (!target.can_read()).then_some(source.cache);
-    let index = Index::load(target, cache, true)?;
+    let mut index = Index::load(target, cache, true)?;
+    let unavailable_parts = index.suspect_unavailable(target)?;
     if let Some(cache) = cache {
         let prepared = std::fs::create_dir_all(cache).and_then(|()| trim_cache(cache, &index));
         prepared.map_err(BackupError::at(cache))?;
@@ -631,6 +635,7 @@ pub(crate) fn create(
         written_bytes: head_bytes + written.iter().map(|written| written.bytes).sum::<u64>(),
         encrypted: target.is_encrypted(),
         unknown_parts: blocks.index.unknown,
+        unavailable_parts,
         unreadable,
         excluded,
         long_names,

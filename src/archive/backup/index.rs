@@ -198,6 +198,17 @@ impl Index {
         Ok(index)
     }
 
+    /// Marks the parts whose data is archived or gone as suspect, and returns their number.
+    pub fn suspect_unavailable(&mut self, target: &Repository) -> Result<u64> {
+        let unavailable = target.store.unavailable(PARTS)?;
+        for part in self.parts.iter_mut().filter(|part| unavailable.contains(&part.name)) {
+            if !std::mem::replace(&mut part.suspect, true) {
+                target.store.remember_damage(&part.marker());
+            }
+        }
+        Ok(unavailable.len() as u64)
+    }
+
     fn read_part_index(
         &mut self,
         target: &Repository,

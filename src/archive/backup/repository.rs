@@ -22,6 +22,7 @@ use super::manifest::FORMAT;
 use super::salvage::salvage;
 use super::store::{Location, Store};
 use crate::backends::encryption::passphrase::Passphrase;
+use crate::types::error::{Error, ErrorCode};
 use crate::types::{Block, cid, hex};
 
 const CONFIG_FOLDER: &str = "config";
@@ -116,6 +117,15 @@ fn has_config(store: &dyn Store, name: &str) -> Result<bool> {
 }
 
 impl Repository {
+    /// Replaces an error about damage by one that lists the objects to thaw, if any that were read are
+    /// only archived.
+    pub fn explain_damage(&self, error: Error) -> Error {
+        if error.code != ErrorCode::Damaged {
+            return error;
+        }
+        self.store.archived_error().unwrap_or(error)
+    }
+
     /// Opens a target, and checks that `credentials` are the ones that `access` needs.
     pub fn open(location: &Location, credentials: &Credentials, access: Access) -> Result<Self> {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;

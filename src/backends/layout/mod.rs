@@ -1,5 +1,6 @@
 //! Storage layouts: how blocks are arranged on a backend, independent of its kind.
 
+pub(super) mod archived;
 pub(super) mod as_is;
 pub(super) mod blocks;
 pub(super) mod bundle;

@@ -26,6 +26,14 @@ pub(crate) trait PlainFolder: Send + Sync {
 
     /// Deletes a file, if it exists.
     async fn delete(&self, path: &str) -> Result<()>;
+
+    /// Passes on the path of each file that is in an archive tier. This takes a request per file.
+    async fn each_archived(
+        &self,
+        _visit: &mut (dyn FnMut(String) -> Result<()> + Send),
+    ) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Receives the [`PlainFolder`] of a kind that stores files, while a backend is opened.

@@ -149,7 +149,7 @@ fn drill_backups(
         }
         outcome = outcome.and(restore_outcome(&drilled));
     }
-    outcome
+    outcome.map_err(|error| target.explain_damage(error))
 }
 
 fn create(arguments: Create, output: &Output) -> Result<()> {
@@ -261,7 +261,8 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         ..restore::Options::new(destination)
     };
     let mut restored =
-        with_progress(output, |progress| restore::restore(&target, &manifest, &options, progress))?;
+        with_progress(output, |progress| restore::restore(&target, &manifest, &options, progress))
+            .map_err(|error| target.explain_damage(error))?;
     for (directory, limits) in std::mem::take(&mut restored.quotas) {
         if let Err(error) = set_quota(&directory, &limits, output) {
             let reason = format!("cannot set the quota: {error}");
@@ -276,7 +277,7 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         let files = counted(volume.call(&request, output)?.files, "file has", "files have");
         output.note(&format!("{files} a copy on {id}"));
     }
-    restore_outcome(&restored)
+    restore_outcome(&restored).map_err(|error| target.explain_damage(error))
 }
 
 fn restore_outcome(restored: &Restored) -> Result<()> {
@@ -337,7 +338,8 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
                 "`cairn backup create` stores again whatever the volume still has, and `cairn \
                  backup prune` then removes the damaged parts"
             };
-            Err(Error::new(ErrorCode::Damaged, format!("the target is damaged\nhint: {hint}")))
+            let error = Error::new(ErrorCode::Damaged, "the target is damaged").with_hint(hint);
+            Err(target.explain_damage(error))
         }
         BackupVerb::Restore(arguments) => restore(arguments, output),
         BackupVerb::Prune(arguments) => {

@@ -96,6 +96,13 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
             counted(created.unknown_parts, "existing part", "existing parts")
         ));
     }
+    if created.unavailable_parts > 0 {
+        lines.push(format!(
+            "{} archived or gone. This backup does not depend on that data; `cairn backup verify` \
+             shows which others do.",
+            counted(created.unavailable_parts, "existing part is", "existing parts are")
+        ));
+    }
     if created.excluded > 0 {
         lines.push(format!("Excluded {}.", counted(created.excluded, "path", "paths")));
     }

@@ -8,15 +8,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tempfile::NamedTempFile;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
 use crate::archive::backup::error::{BackupError, Result, catch_damage};
-use crate::backends::{self, Backend, BackendSpec, ErrorKind, NoMarker, Topic, wrap};
+use crate::backends::{
+    self, Backend, BackendSpec, ErrorKind, Layout, NoMarker, Presence, Topic, wrap,
+};
 use crate::content::{Profile, import_file, parse_node};
 use crate::runtime::Bridge;
+use crate::types::error::{Error, ErrorCode};
 use crate::types::{Block, Cid, cid};
 
 /// Prefix of the names of all objects.
@@ -34,7 +38,33 @@ const BATCH: usize = 16;
 /// A backend lists at most 100,000 names. The rest is left for concurrent backups.
 const MAX_PARTS: usize = 99_000;
 
+const LISTING_PAGE: usize = 10_000;
+
+/// The sorted hashes of the CIDs in a listing, which take 8 MiB for each TiB of backups.
+struct ListedBlocks(Vec<u64>);
+
+impl ListedBlocks {
+    async fn read(backend: &dyn Backend) -> Result<Self> {
+        let mut hashes = Vec::new();
+        let mut from: Option<String> = None;
+        loop {
+            let page = backend.list(from.as_deref(), LISTING_PAGE).await?;
+            hashes.extend(page.blocks.iter().map(|(id, _)| xxh3_64(&id.to_bytes())));
+            from = page.next;
+            if from.is_none() {
+                hashes.sort_unstable();
+                return Ok(Self(hashes));
+            }
+        }
+    }
+
+    fn contains(&self, id: &Cid) -> bool {
+        self.0.binary_search(&xxh3_64(&id.to_bytes())).is_ok()
+    }
+}
+
 pub(super) struct BackendStore {
+    spec: BackendSpec,
     backend: Arc<dyn Backend>,
     bridge: Bridge,
     /// The number of parts at the last listing, and of those added since.
@@ -75,13 +105,14 @@ impl BackendStore {
             None => opened,
         };
         let backend = wrap::for_spec(opened, CALL_DEADLINE, &spec);
-        Ok(Box::new(Self { backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
+        Ok(Box::new(Self { spec, backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
     }
 
     /// Downloads an object. With `is_lenient`, a damaged leaf becomes zeros.
     fn download(&self, name: &str, is_lenient: bool) -> Result<File> {
         let missing = || BackupError::Damaged("the object is missing".into());
-        let mut leaves = self.blocks(self.root_of(name)?.ok_or_else(missing)?)?;
+        let root = self.root_of(name)?.ok_or_else(missing)?;
+        let mut leaves = self.bridge.block_on(self.blocks(root))?;
         leaves.retain(|id| id.codec() == cid::RAW);
         let mut file = self.stage()?.into_file();
         let leaf_size = Profile::UNIXFS_V1_2025.chunk_size as usize;
@@ -116,6 +147,9 @@ impl BackendStore {
 
     async fn block(&self, cid: Cid) -> Result<Bytes> {
         let block = match self.backend.get(&cid, None).await {
+            Err(error) if error.kind == ErrorKind::NotFound && self.has_met_archived() => {
+                return Err(BackupError::Damaged(format!("block {cid} is archived or missing")));
+            }
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
                 return Err(BackupError::Damaged(error.message));
             }
@@ -128,12 +162,12 @@ impl BackendStore {
     }
 
     /// Returns the blocks of an object: each node before its children, and the leaves in order.
-    fn blocks(&self, root: Cid) -> Result<Vec<Cid>> {
+    async fn blocks(&self, root: Cid) -> Result<Vec<Cid>> {
         let (mut blocks, mut stack) = (Vec::new(), vec![root]);
         while let Some(id) = stack.pop() {
             blocks.push(id);
             if id.codec() != cid::RAW {
-                let node = parse_node(&id, &self.bridge.block_on(self.block(id))?)?;
+                let node = parse_node(&id, &self.block(id).await?)?;
                 stack.extend(node.children().into_iter().rev());
             }
         }
@@ -142,7 +176,19 @@ impl BackendStore {
 
     /// Like [`Self::blocks`], but a damaged object yields only its root.
     fn known_blocks(&self, root: Cid) -> Result<Vec<Cid>> {
-        Ok(catch_damage(self.blocks(root))?.unwrap_or_else(|_| vec![root]))
+        Ok(catch_damage(self.bridge.block_on(self.blocks(root)))?.unwrap_or_else(|_| vec![root]))
+    }
+
+    /// Returns whether the leaves of an object are there. A listing shows the deleted ones, and the
+    /// first stands for the tier of all, which have its age and its size.
+    async fn is_available(&self, root: Cid, listed: Option<&ListedBlocks>) -> Result<bool> {
+        let Ok(blocks) = catch_damage(self.blocks(root).await)? else { return Ok(false) };
+        let mut leaves = blocks.into_iter().filter(|id| id.codec() == cid::RAW);
+
+        // A listing can be stale, so the backend is asked for each leaf that it omits.
+        let mut doubtful = Vec::from_iter(leaves.next());
+        doubtful.extend(leaves.filter(|id| listed.is_some_and(|listed| !listed.contains(id))));
+        Ok(!self.backend.presence(&doubtful).await?.contains(&Presence::Absent))
     }
 }
 
@@ -228,6 +274,30 @@ impl Store for BackendStore {
         let guard = Block::raw(Bytes::from_static(GC_GUARD.as_bytes()));
         self.bridge.block_on(self.backend.put(&guard))?;
         Ok(self.bridge.block_on(self.backend.put_name(GC_GUARD, &guard.cid))?)
+    }
+
+    fn unavailable(&self, folder: &str) -> Result<HashSet<String>> {
+        let prefix = format!("{PREFIX}{folder}/");
+        let names = self.names(&prefix)?;
+        // The listing of an IPFS node has everything else that it stores, too.
+        let lists = self.backend.capabilities().layout == Layout::Packs && !names.is_empty();
+        let listed = lists.then(|| self.bridge.block_on(ListedBlocks::read(&*self.backend)));
+        let listed = listed.transpose()?;
+
+        let checks =
+            stream::iter(&names).map(|(_, root)| self.is_available(*root, listed.as_ref()));
+        let found: Vec<bool> = self.bridge.block_on(checks.buffered(BATCH).try_collect())?;
+        let lacking = names.iter().zip(found).filter(|(_, is_available)| !is_available);
+        Ok(lacking.filter_map(|((name, _), _)| Some(name.strip_prefix(&prefix)?.into())).collect())
+    }
+
+    fn has_met_archived(&self) -> bool {
+        backends::has_met_archived(&*self.backend)
+    }
+
+    fn archived_error(&self) -> Option<Error> {
+        self.has_met_archived()
+            .then(|| backends::archived_error(ErrorCode::Damaged, &self.spec, &*self.backend))
     }
 
     fn reclaim(&self) -> Result<()> {

@@ -1,11 +1,13 @@
 //! The operations that a backup target's storage provides.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write;
 
 use tempfile::NamedTempFile;
 
 use crate::archive::backup::error::{BackupError, Result};
+use crate::types::error::Error;
 
 /// Returns whether a file was left by a file manager, a NAS or a copy tool.
 pub(super) fn is_stray(name: &str) -> bool {
@@ -48,6 +50,21 @@ pub(crate) trait Store: Send + Sync {
     /// Frees the space of interrupted writes and deleted objects. Needs the exclusive lock.
     fn reclaim(&self) -> Result<()>;
 
+    /// Returns the names in `folder` whose data is archived or gone, without reading that data.
+    fn unavailable(&self, _folder: &str) -> Result<HashSet<String>> {
+        Ok(HashSet::new())
+    }
+
+    /// Returns whether a request has met an archived object, which then counted as damaged.
+    fn has_met_archived(&self) -> bool {
+        false
+    }
+
+    /// Returns the error that lists the objects to thaw, if a request has met one.
+    fn archived_error(&self) -> Option<Error> {
+        None
+    }
+
     /// Stores a small object.
     fn put(&self, name: &str, data: &[u8]) -> Result<()> {
         let mut file = self.stage()?;
@@ -60,9 +77,12 @@ pub(crate) trait Store: Send + Sync {
         self.put(name, format!("{name}\n").as_bytes())
     }
 
-    /// Stores the marker of a damaged object, unless the store is read-only or full.
+    /// Stores the marker of a damaged object, unless the store is read-only or full, or the object may
+    /// only be archived.
     fn remember_damage(&self, marker: &str) {
-        if let Err(error) = self.put_marker(marker) {
+        if !self.has_met_archived()
+            && let Err(error) = self.put_marker(marker)
+        {
             tracing::debug!(%error, marker, "cannot record damage in the backup target");
         }
     }

@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
 use opendal::ErrorKind;
-use opendal::options::ReadOptions;
+use opendal::options::{ListOptions, ReadOptions};
 
-use super::error::explain;
-use super::store::Store;
+use super::error::{explain, is_archived};
+use super::store::{CONCURRENCY, Store};
 use crate::backends::error::{BackendError, Result};
 use crate::backends::layout::plain_folder::PlainFolder;
 
@@ -17,6 +18,24 @@ pub(crate) struct ObjectFolder(pub Store);
 impl ObjectFolder {
     fn fail(&self, action: &str, path: &str, error: opendal::Error) -> BackendError {
         explain(&self.0.about.location, &format!("{action} {path} in"), error)
+    }
+
+    /// Returns the path of a listed object if it is archived. Not every store says so in the response
+    /// to a HEAD request, so this reads a byte.
+    async fn if_archived(&self, entry: opendal::Result<opendal::Entry>) -> Result<Option<String>> {
+        let entry = entry.map_err(|error| self.fail("list", "the objects", error))?;
+        if entry.metadata().content_length() == 0 {
+            return Ok(None);
+        }
+
+        let options = ReadOptions { range: (0..1).into(), ..ReadOptions::default() };
+        match self.0.small.read_options(entry.path(), options).await {
+            Err(error) if is_archived(&error) => Ok(Some(entry.path().to_owned())),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(self.fail("read", entry.path(), error))
+            }
+            _ => Ok(None),
+        }
     }
 }
 
@@ -52,5 +71,22 @@ impl PlainFolder for ObjectFolder {
 
     async fn delete(&self, path: &str) -> Result<()> {
         self.0.small.delete(path).await.map_err(|error| self.fail("delete", path, error))
+    }
+
+    async fn each_archived(
+        &self,
+        visit: &mut (dyn FnMut(String) -> Result<()> + Send),
+    ) -> Result<()> {
+        let options = ListOptions { recursive: true, ..ListOptions::default() };
+        let entries = self.0.small.lister_options("", options).await;
+        let entries = entries.map_err(|error| self.fail("list", "the objects", error))?;
+
+        let mut checks = entries.map(|entry| self.if_archived(entry)).buffered(CONCURRENCY);
+        while let Some(archived) = checks.try_next().await? {
+            if let Some(path) = archived {
+                visit(path)?;
+            }
+        }
+        Ok(())
     }
 }

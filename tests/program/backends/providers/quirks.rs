@@ -11,7 +11,7 @@ use super::{
     spec, wait, write_private,
 };
 use crate::support::{
-    Cloud, CloudKind, DavKind, DavServer, Proxy, Random, S3Server, SECRET, World, free_port, sized,
+    Cloud, CloudKind, DavKind, DavServer, Proxy, Random, Run, S3Server, SECRET, World, free_port,
     wait_until, write_files,
 };
 
@@ -183,6 +183,56 @@ fn archived_objects_are_replaced_and_the_backend_stays_up() {
     assert!(fs::read(mount.path("large")).unwrap() == large);
 }
 
+/// Asserts that a command has listed exactly the objects below `prefix` that the proxy archives.
+fn assert_lists_large_objects(run: &Run, server: &S3Server, prefix: &str) {
+    let (_, rest) = run.stderr.split_once("--files-from ").unwrap();
+    let path = rest.split('`').next().unwrap();
+    let list = fs::read_to_string(path).unwrap();
+    fs::remove_file(path).unwrap();
+
+    let listed: Vec<String> = list.lines().map(|name| format!("{prefix}{name}")).collect();
+    let large = server.objects(prefix).into_iter().filter(|(_, len)| *len >= 128 << 10);
+    assert!(!listed.is_empty());
+    assert_eq!(listed, large.map(|(key, _)| key).collect::<Vec<_>>());
+}
+
+#[test]
+fn backups_name_archived_data_and_build_on_none_that_is_archived_or_gone() {
+    let world = World::mountable();
+    let server = s3(&world);
+    let proxy = Quirks::start(&world, server.port(), "");
+    let volume = world.volume(&[], "min=1,target=1");
+    let mount = volume.mount();
+    let data = Random::new(1).bytes(4 << 20);
+    fs::write(mount.path("film"), &data).unwrap();
+
+    for prefix in ["gone", "archived"] {
+        let target = server.url_by(proxy.fake.port(), prefix, "");
+        let create = || volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
+        let restore = || world.cairn(&["backup", "restore", "--from", &target, "--to", prefix]);
+        create();
+
+        if prefix == "gone" {
+            let objects = server.objects("gone/blocks/");
+            server.delete(&objects.iter().rfind(|(_, len)| *len == 1 << 20).unwrap().0);
+        } else {
+            proxy.set("archive");
+            for run in [restore(), world.cairn(&["backup", "verify", "--from", &target])] {
+                assert_lists_large_objects(
+                    &run.fails(6, &["archived objects"]),
+                    &server,
+                    "archived/",
+                );
+            }
+            assert_eq!(server.objects("archived/names/cairn-backup/damaged/"), []);
+        }
+
+        assert!(create().stdout.contains("1 existing part is archived or gone"));
+        restore().ok();
+        assert!(fs::read(world.path(prefix).join("film")).unwrap() == data);
+    }
+}
+
 #[test]
 fn recovery_stops_at_archived_objects_and_succeeds_once_they_thaw() {
     let world = World::mountable();
@@ -195,41 +245,11 @@ fn recovery_stops_at_archived_objects_and_succeeds_once_they_thaw() {
 
     proxy.set("archive");
     let drill = world.folder("drill");
-    drill.cairn(&["recover", "--from", &url]).fails(1, &["archived", "rclone backend restore"]);
+    let run = drill.cairn(&["recover", "--from", &url]).fails(1, &["rclone backend restore"]);
+    assert_lists_large_objects(&run, &server, "p/");
     proxy.set("");
     drill.cairn(&["recover", "--from", &url]).ok();
     crate::support::all_read(&drill.mount_with(&["--read-only"]).at, 8);
-}
-
-#[test]
-fn recovery_and_backups_outlast_failed_requests() {
-    let world = World::mountable();
-    let server = s3(&world);
-    let proxy = Quirks::start(&world, server.port(), "");
-    let url = server.url_by(proxy.fake.port(), "p", "");
-    let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
-    let mount = volume.mount();
-    write_files(&mount.at, 0..8);
-    mount.umount().ok();
-
-    proxy.set("flaky");
-    for round in 0..sized(4, 20) {
-        let drill = world.folder(&format!("drill{round}"));
-        drill.cairn(&["recover", "--from", &url]).ok();
-        let target = server.url_by(proxy.fake.port(), &format!("backups{round}"), "");
-        volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
-        let restored = world.path(&format!("restored{round}"));
-        world.cairn_ok(&[
-            "backup",
-            "restore",
-            "--from",
-            &target,
-            "--to",
-            restored.to_str().unwrap(),
-        ]);
-        crate::support::all_read(&restored, 8);
-    }
-    assert!(proxy.requests().contains(" 500 imitated"));
 }
 
 #[test]

@@ -1,0 +1,66 @@
+//! Tells the user which objects a lifecycle rule has moved to an archive tier, and how to thaw them.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::backends::backend::Backend;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::notice::Topic;
+use crate::backends::open::open_folder;
+use crate::backends::spec::BackendSpec;
+use crate::runtime::Bridge;
+use crate::types::error::{Error, ErrorCode, Result, failed};
+use crate::types::{Suggestion, counted};
+
+/// How long the listing may go without a response.
+const SILENCE: Duration = Duration::from_mins(2);
+
+/// Returns whether a request of this handle has met an archived object.
+pub(crate) fn has_met_archived(backend: &dyn Backend) -> bool {
+    backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
+}
+
+/// Writes the paths of all archived objects to a new file, one in a line. Also returns their number.
+fn write_list(spec: &BackendSpec) -> Result<(PathBuf, u64)> {
+    let folder = open_folder(&spec.read_only()).map_err(failed)?;
+    let folder = folder.ok_or_else(|| failed("the backend has no objects"))?;
+    let file = tempfile::Builder::new().prefix("cairn-thaw-").suffix(".txt").tempfile();
+    let mut file = file.map_err(failed)?;
+
+    let mut count = 0;
+    let mut add = |path: String| {
+        count += 1;
+        writeln!(file, "{path}")
+            .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))
+    };
+    let bridge = Bridge::start(1).map_err(failed)?;
+    let listed = bridge.wait_unless_stalled(SILENCE, folder.each_archived(&mut add));
+    listed.map_err(failed)?.map_err(failed)?;
+
+    let (_, path) = file.keep().map_err(failed)?;
+    Ok((path, count))
+}
+
+/// Returns the error of a command that needs archived objects of `backend`, which is at `spec`.
+pub(crate) fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn Backend) -> Error {
+    let thaw = Suggestion::program(match backend.kind() {
+        "azure" => "rclone settier Cool REMOTE:CONTAINER/PREFIX",
+        _ => "rclone backend restore REMOTE:BUCKET/PREFIX -o priority=Bulk -o lifetime=7",
+    });
+    let (objects, thaw) = match write_list(spec) {
+        Ok((list, count)) => (
+            counted(count, "archived object", "archived objects"),
+            thaw.words("--files-from").path(&list),
+        ),
+        Err(error) => {
+            tracing::warn!(%error, "cannot list the archived objects, so all must be thawed");
+            ("archived objects".to_owned(), thaw)
+        }
+    };
+
+    let problem =
+        format!("{} has {objects}, whose data exists but cannot be read now", backend.location());
+    Error::new(code, problem)
+        .with_hint(format!("request a thaw with {thaw}, and run this again once it is complete"))
+}
