@@ -34,7 +34,7 @@ struct FetchFailures {
 }
 
 impl FetchFailures {
-    const MAX_EXAMPLES: usize = 10;
+    const MAX_EXAMPLES: usize = 100;
 
     /// Adds those of `roots` that the local store still lacks.
     fn add(&mut self, volume: &Volume, roots: &[Cid], error: ReplicationError) -> Result<()> {

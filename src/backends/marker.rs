@@ -1,16 +1,19 @@
 //! The marker file `cairn-backend.json`, which identifies an initialised backend.
 //!
 //! It distinguishes the backend from the empty mountpoint of an unplugged disk, from an empty
-//! prefix, and from a different backend at the same address.
+//! prefix, and from a different backend at the same address. Nothing can be read without it, so it has
+//! a checksum and a second copy.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::error::{BackendError, ErrorKind};
-use crate::types::Timestamp;
+use crate::types::{Timestamp, cid, hex};
 
 /// File or object name of the marker.
 pub(crate) const MARKER: &str = "cairn-backend.json";
+/// The name of its second copy, which is read only if the first is missing or damaged.
+pub(crate) const SECOND_MARKER: &str = "cairn-backend-2.json";
 /// Version of the backend's storage layout.
 const FORMAT: u32 = 1;
 /// Size limit in bytes. A real marker has about 120 bytes.
@@ -25,13 +28,70 @@ pub(super) struct Marker {
     /// Creation time in seconds since the Unix epoch.
     #[serde(default)]
     created: i64,
+    /// Covers the format and the ID. Releases up to 95125673 wrote none.
+    #[serde(default)]
+    checksum: Option<String>,
+}
+
+/// The result of reading one copy of the marker, which is `None` if it does not exist.
+pub(super) type MarkerCopy = Result<Option<Marker>, BackendError>;
+
+fn checksum_of(id: Uuid) -> String {
+    hex(&cid::sha256(format!("{FORMAT} {id}").as_bytes())[..8])
+}
+
+/// Returns whether a copy is known to be missing or damaged. A failed request shows neither.
+pub(super) fn is_lost(copy: &MarkerCopy) -> bool {
+    match copy {
+        Ok(marker) => marker.is_none(),
+        Err(error) => matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt),
+    }
+}
+
+/// Returns the copy that counts.
+pub(super) fn either(first: MarkerCopy, second: MarkerCopy) -> MarkerCopy {
+    if is_lost(&first) && !is_lost(&second) { second } else { first }
+}
+
+/// The writes that give a backend two intact markers.
+pub(super) struct MarkerRepair {
+    /// In order, so that one copy is intact at any time.
+    pub names: Vec<&'static str>,
+    pub text: Vec<u8>,
+}
+
+impl MarkerRepair {
+    /// Fails unless the copies identify the backend `id`, since another disk may be at `location`.
+    pub fn plan(
+        id: Uuid,
+        location: &str,
+        first: MarkerCopy,
+        second: MarkerCopy,
+    ) -> Result<Self, BackendError> {
+        let first = if is_lost(&first) { None } else { first? };
+        let second = if is_lost(&second) { None } else { second? };
+        let mut names = Vec::new();
+        for (name, copy) in [(SECOND_MARKER, &second), (MARKER, &first)] {
+            if !copy.as_ref().is_some_and(|copy| copy.id == id && copy.checksum.is_some()) {
+                names.push(name);
+            }
+        }
+
+        let Some(marker) = first.or(second).filter(|marker| marker.id == id) else {
+            let message = format!("{location} has lost its {MARKER}, or is another backend now");
+            return Err(BackendError::new(ErrorKind::Unavailable, message));
+        };
+        let marker = Marker { format: FORMAT, checksum: Some(checksum_of(id)), ..marker };
+        Ok(Self { names, text: marker.encode()? })
+    }
 }
 
 impl Marker {
     /// Creates the marker for a new backend, with a random ID.
     pub fn new() -> Self {
         let created = Timestamp::from_system(std::time::SystemTime::now()).seconds;
-        Self { format: FORMAT, id: Uuid::new_v4(), created }
+        let id = Uuid::new_v4();
+        Self { format: FORMAT, id, created, checksum: Some(checksum_of(id)) }
     }
 
     /// Serialises the marker.
@@ -54,7 +114,7 @@ impl Marker {
         let damaged = |what: String| {
             let message = format!(
                 "{MARKER} in {place} is damaged ({what}): if the rest is sound, remove it and \
-                 run `cairn backend add URL`"
+                 {SECOND_MARKER}, and run `cairn backend add URL`"
             );
             BackendError::new(ErrorKind::Invalid, message)
         };
@@ -65,14 +125,22 @@ impl Marker {
         let value: serde_json::Value =
             serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
-        if format > u64::from(FORMAT) {
+        let marker = serde_json::from_value::<Self>(value);
+        let is_verified =
+            marker.as_ref().is_ok_and(|one| one.checksum == Some(checksum_of(one.id)));
+        if format > u64::from(FORMAT) && !is_verified {
             let message = format!(
                 "{place} has format {format}, but this version supports up to {FORMAT}: use a \
                  newer cairn"
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         }
-        serde_json::from_value(value).map_err(|error| damaged(error.to_string()))
+
+        let marker = marker.map_err(|error| damaged(error.to_string()))?;
+        if marker.checksum.is_some() && !(is_verified && marker.format == FORMAT) {
+            return Err(damaged("it fails its checksum".to_owned()));
+        }
+        Ok(marker)
     }
 }
 
@@ -94,6 +162,39 @@ mod tests {
 
     fn refused(text: &str) -> BackendError {
         Marker::decode(text.as_bytes(), "here").unwrap_err()
+    }
+
+    fn read(text: &[u8]) -> MarkerCopy {
+        Marker::decode(text, "here").map(Some)
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_the_identity() {
+        let marker = Marker::new();
+        let text = marker.encode().unwrap();
+        for bit in 0..text.len() * 8 {
+            let mut flipped = text.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(either(read(&flipped), read(&text)).unwrap().unwrap().id, marker.id);
+        }
+    }
+
+    #[test]
+    fn repair_writes_only_to_the_same_backend() {
+        let marker = Marker::new();
+        let text = marker.encode().unwrap();
+        let plan = |first, second| {
+            MarkerRepair::plan(marker.id, "here", first, second).ok().map(|repair| repair.names)
+        };
+        let released = format!("{{\"format\":1,\"id\":\"{}\"}}", marker.id);
+        let timeout = Err(BackendError::new(ErrorKind::Timeout, "no response"));
+
+        assert_eq!(plan(read(&text), read(&text)), Some(vec![]));
+        assert_eq!(plan(read(b"damaged"), read(&text)), Some(vec![MARKER]));
+        assert_eq!(plan(read(released.as_bytes()), Ok(None)), Some(vec![SECOND_MARKER, MARKER]));
+        assert_eq!(plan(Ok(Some(Marker::new())), read(&text)), None);
+        assert_eq!(plan(Ok(None), Ok(None)), None);
+        assert_eq!(plan(timeout, read(&text)), None);
     }
 
     #[test]

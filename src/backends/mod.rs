@@ -77,6 +77,7 @@ pub use self::layout::pack::fuzz::fuzz_pack;
 pub(crate) use self::layout::pack::index::copy_indexes;
 pub(crate) use self::layout::page_header::PageHeader;
 pub(crate) use self::layout::plain_folder::PlainFolder;
+pub(crate) use self::layout::second_copies::ScrubStep;
 pub use self::leaves::{Leaves, Source};
 pub(crate) use self::marker::{MARKER, NoMarker};
 pub(crate) use self::notice::{Notice, Topic};

@@ -200,8 +200,8 @@ fn is_whole_volume(selector: &What) -> bool {
     matches!(selector, What::Path(path) if path.iter().all(|byte| *byte == b'/'))
 }
 
-/// Verifies the newest checkpoint on each backend, or on `only`. Returns the number of blocks
-/// repaired.
+/// Verifies the newest checkpoint and the structure of the packs on each backend, or on `only`.
+/// Returns the number of blocks and packs repaired.
 fn verify_metadata(
     volume: &Volume,
     client: i32,
@@ -217,12 +217,24 @@ fn verify_metadata(
     {
         let label = format!("metadata at {} verified", location.id);
         progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
-        match checkpointer.prove(&location.id) {
+        let verified = checkpointer.prove(&location.id);
+        match verified.and_then(|blocks| Ok(blocks + scrub_packs(volume, &location.id)?)) {
             Ok(blocks) => repaired += blocks,
             Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume, client)?,
             Err(error) => unread.add(&format!("metadata at {}", location.id), &error.to_string()),
         }
         progress(ProgressReport { what: label, done: 1, total: Some(1) });
+    }
+    Ok(repaired)
+}
+
+fn scrub_packs(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError> {
+    let mut repaired = 0;
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let step = volume.collector.scrub_packs(id, &after)?;
+        repaired += step.repaired;
+        next = step.next;
     }
     Ok(repaired)
 }

@@ -137,6 +137,10 @@ impl PackStore for AuthenticatedStore {
         Ok(swapped)
     }
 
+    async fn repair_marker(&self) -> Result<bool> {
+        self.inner().repair_marker().await
+    }
+
     fn hold(&self, bytes: u64) {
         self.inner().hold(bytes);
     }

@@ -184,8 +184,61 @@ async fn damage_anywhere_in_a_pack_is_never_served() {
                 }
             }
         }
-        // One chunk can belong to two frames, of two blocks each.
-        assert!(lost > 0 && (is_cut || at < 300 || lost <= 4), "byte {at}: {lost} blocks");
+        // One chunk can belong to two frames. The header has a copy.
+        assert!(is_cut || lost <= 2, "byte {at}: {lost} blocks");
+        assert!(lost > 0 || (!is_cut && at < 300), "byte {at}");
+    }
+}
+
+#[tokio::test]
+async fn lost_first_sector_costs_only_the_first_frame() {
+    for is_encrypted in [true, false] {
+        let site = Site::new();
+        let all = blocks(0..100, 20_000);
+        let open = || if is_encrypted { site.open() } else { site.open_as("b", "compress=zstd") };
+        let backend = if is_encrypted { site.create().await } else { open() };
+        backend.put_many(&all).await.unwrap();
+
+        let pack = site.packs().remove(0);
+        let mut bytes = fs::read(&pack).unwrap();
+        bytes[..4096].fill(0);
+        fs::write(&pack, bytes).unwrap();
+        assert_has(&*open(), &all[6..]).await;
+    }
+}
+
+#[tokio::test]
+async fn flipped_bit_in_a_frame_table_costs_nothing() {
+    let site = Site::new();
+    let all = blocks(0..12, 20_000);
+    site.open_as("b", "compress=zstd").put_many(&all).await.unwrap();
+    let pack = site.packs().remove(0);
+    // The table has four rows, and its checksum follows.
+    for at in 0..16 + 4 * 12 + 16 {
+        flip(&pack, at);
+        assert_has(&*site.open_as("b", ""), &all).await;
+        flip(&pack, at);
+    }
+}
+
+#[tokio::test]
+async fn scrub_rewrites_a_pack_with_one_damaged_header() {
+    let site = Site::new();
+    // The padding then fills the last chunk, so no block depends on that.
+    let all = blocks(0..8, 1 << 20);
+    let backend = site.create().await;
+    backend.put_many(&all).await.unwrap();
+    let scrub = async || backend.second_copies().unwrap().scrub_packs("").await.unwrap().repaired;
+
+    for is_copy in [false, true] {
+        assert_eq!(scrub().await, 0);
+        let pack = site.packs().pop().unwrap();
+        flip(&pack, if is_copy { pack.metadata().unwrap().len() as usize - 40 } else { 40 });
+        assert_has(&*site.open_elsewhere().await, &all).await;
+
+        assert_eq!(scrub().await, 1);
+        fs::remove_file(pack).unwrap();
+        assert_has(&*site.open_elsewhere().await, &all).await;
     }
 }
 

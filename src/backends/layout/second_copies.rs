@@ -15,6 +15,15 @@ pub struct Copies {
     pub needs_repair: bool,
 }
 
+/// The result of [`SecondCopies::scrub_packs`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ScrubStep {
+    /// The number of packs that were rewritten.
+    pub repaired: u64,
+    /// The name after which to continue, unless no pack is left.
+    pub next: Option<String>,
+}
+
 /// Keeps a second copy of a block in another object. A deletion removes both.
 #[async_trait]
 pub trait SecondCopies: Send + Sync {
@@ -29,4 +38,11 @@ pub trait SecondCopies: Send + Sync {
 
     /// Replaces the damaged and missing copies of a block. An intact one is never touched.
     async fn repair_copies(&self, block: &Block) -> Result<()>;
+
+    /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
+    async fn repair_marker(&self) -> Result<bool>;
+
+    /// Verifies the labels, indexes and headers of a few packs whose names sort after `after`, and
+    /// rewrites the damaged ones.
+    async fn scrub_packs(&self, after: &str) -> Result<ScrubStep>;
 }

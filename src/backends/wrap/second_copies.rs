@@ -4,7 +4,7 @@ use async_trait::async_trait;
 
 use super::around::{Around, Wrapped};
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::second_copies::{Copies, SecondCopies};
+use crate::backends::layout::second_copies::{Copies, ScrubStep, SecondCopies};
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
@@ -41,5 +41,15 @@ impl<A: Around> SecondCopies for Wrapped<A> {
         let bytes = block.data.len() as u64;
         self.around.before(std::slice::from_ref(&block.cid)).await?;
         self.around.around(Operation::Put, bytes, &|| inner.repair_copies(block)).await
+    }
+
+    async fn repair_marker(&self) -> Result<bool> {
+        let inner = self.inner_copies()?;
+        self.around.around(Operation::PutName, 0, &|| inner.repair_marker()).await
+    }
+
+    async fn scrub_packs(&self, after: &str) -> Result<ScrubStep> {
+        let inner = self.inner_copies()?;
+        self.around.around(Operation::Compact, 0, &|| inner.scrub_packs(after)).await
     }
 }

@@ -157,9 +157,10 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
         output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
     }
     report(&recovery, &dir);
+    let is_verified = matches!(fetched, Ok(Some(_)));
     match whole {
-        Some(state) => report_whole_files(state),
-        None => report_files(&recovery, &dir, readable),
+        Some(state) => report_whole_files(state, is_verified),
+        None => report_files(&recovery, &dir, readable, is_verified),
     }
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|error| {
@@ -263,24 +264,29 @@ fn report(recovery: &Recovery, dir: &Path) {
     }
 }
 
-fn report_whole_files(state: &WholeState) {
-    let readable = grouped(state.files.saturating_sub(state.unreadable_files));
+/// Prints the last line. Files count as readable only once their bytes were checked.
+fn report_count(found: u64, total: u64, is_verified: bool) {
+    let what = if is_verified { "readable files" } else { "files found, but not verified" };
+    print_stderr(format_args!("cairn: {what}: {} of {}", grouped(found), grouped(total)));
+}
+
+fn report_whole_files(state: &WholeState, is_verified: bool) {
     let what = if state.unreadable_files == 0 { "this is" } else { "this is what is left of" };
     print_stderr(format_args!(
         "cairn: {what} the last whole state, as of {}",
         whole_state::time_of(state)
     ));
-    print_stderr(format_args!("cairn: readable files: {readable} of {}", grouped(state.files)));
+    report_count(state.files.saturating_sub(state.unreadable_files), state.files, is_verified);
 }
 
-/// Reports the gaps of the newest state. The last line is the number of readable files.
-fn report_files(recovery: &Recovery, dir: &Path, readable: u64) {
+/// Reports the gaps of the newest state.
+fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: bool) {
     let Recovery { recovered, unreadable, unreachable, .. } = recovery;
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
         print_stderr(format_args!(
-            "cairn: files rolled back to their previous version (the latest was only on the lost \
-             disk): {count}"
+            "cairn: files rolled back to their previous version (no backend has the latest one \
+             intact): {count}"
         ));
         list(paths.iter().map(|path| printable(path)), *count);
     }
@@ -325,8 +331,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64) {
             Suggestion::cairn("status").on(dir)
         ));
     }
-    let total = grouped(recovery.files);
-    print_stderr(format_args!("cairn: readable files: {} of {total}", grouped(readable)));
+    report_count(readable, recovery.files, is_verified);
 }
 
 fn list(lines: impl ExactSizeIterator<Item = String>, total: u64) {

@@ -171,7 +171,10 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
 pub fn newest_manifest(dir: &Path) -> Option<String> {
     let names = files_below(&dir.join("names"));
     let names = names.iter().filter_map(|path| path.file_name()?.to_str());
-    names.filter(|name| name.starts_with("manifest-")).max().map(str::to_owned)
+    names
+        .filter(|name| name.starts_with("manifest-") && !name.contains("-second-"))
+        .max()
+        .map(str::to_owned)
 }
 
 fn files_below(dir: &Path) -> Vec<PathBuf> {

@@ -44,6 +44,8 @@ pub(crate) enum Note<'a> {
     BlockCheck,
     /// The result of the last check that a recovery could start from a backend.
     RecoveryCheck(&'a BackendId),
+    /// How far the scrub has come with a backend's packs.
+    PackScrub(&'a BackendId),
     /// The inodes whose files this machine's cache never evicts.
     KeptPaths,
     /// The time of a recent garbage collection of the local store.
@@ -66,6 +68,7 @@ impl Note<'_> {
             Self::UnrecordedContents(page) => format!("Frollback:{page}").into_bytes(),
             Self::BlockCheck => b"Fblockcheck".to_vec(),
             Self::RecoveryCheck(id) => format!("Frecoverable:{id}").into_bytes(),
+            Self::PackScrub(id) => format!("Fpackscrub:{id}").into_bytes(),
             Self::KeptPaths => b"Fkept".to_vec(),
             Self::LocalCollection => b"Fcollected".to_vec(),
             Self::StaleLinks => b"Flinks".to_vec(),

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::transfer::{Source, upload};
 use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::metadata::checkpoint::{Manifest, load_events};
+use crate::metadata::checkpoint::{Manifest, Table, load_events};
 use crate::metadata::{EventFile, EventLog, Namespace, check_event_file, check_events_of};
 use crate::replication::backend::registry::Registry;
 use crate::replication::error::{ReplicationError, Result};
@@ -178,6 +178,13 @@ pub(crate) fn load_checkpoint_events(
     namespace: &Namespace,
 ) -> Result<()> {
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
+    let table = manifest.base.files.iter().find(|file| file.table == Table::Events.name());
+    if table.is_some_and(|file| !checkpoints.join(Manifest::local_name(file)).exists()) {
+        // The recovery has skipped it.
+        namespace.load_events(sealed, &mut std::iter::empty())?;
+        return Ok(());
+    }
+
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
     // A base may contain events that are already in a file; those rows are skipped.

@@ -10,12 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::transfer::{Source, is_full};
+use super::transfer::{Source, is_full, repair_marker};
 use crate::backends::{ErrorKind, Presence};
 use crate::content::parse_node;
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::backend::registry::Registry;
 use crate::replication::error::{ReplicationError, Result};
+use crate::replication::history::{manifest_name, manifest_names, manifest_prefix, second_name};
 use crate::replication::machine::{apart, plus};
 use crate::runtime::Bridge;
 use crate::types::{BackendId, Block, Cid, Timestamp, cid};
@@ -109,9 +110,7 @@ fn has(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) -> Result<b
     if !has_files(source, manifest, manifest_cid)? {
         return Ok(false);
     }
-    let names = source.call(
-        source.backend.names(&crate::replication::history::manifest_prefix(&manifest.volume)),
-    )?;
+    let names = source.call(source.backend.names(&manifest_prefix(&manifest.volume)))?;
     Ok(names.iter().any(|(_, id)| id == manifest_cid))
 }
 
@@ -131,6 +130,19 @@ fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>> {
         roots.push(file.cid.parse().map_err(std::io::Error::other)?);
     }
     Ok(roots)
+}
+
+/// Returns whether a manifest that should have two names lacks one, and is still the newest.
+fn lacks_a_name(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) -> Result<bool> {
+    if source.backend.second_copies().is_none() {
+        return Ok(false);
+    }
+
+    let Manifest { volume, sequence, .. } = manifest;
+    let listed = source.call(source.backend.names(&manifest_prefix(volume)))?;
+    let is_replaced = manifest_names(volume, &listed).iter().any(|(other, _)| other > sequence);
+    let names = [manifest_name(volume, *sequence), second_name(volume, *sequence, manifest_cid)];
+    Ok(!is_replaced && names.into_iter().any(|name| !listed.contains(&(name, *manifest_cid))))
 }
 
 /// Reads a block, and repairs one of its copies from the other. Also returns whether it did.
@@ -157,13 +169,17 @@ fn read_and_repair(source: &Source<'_>, id: &Cid) -> Result<(Bytes, bool)> {
 /// Verifies every copy of each block of a checkpoint against its CID. Blocks without an intact copy
 /// are deleted, because a re-upload would otherwise treat them as present.
 ///
-/// Returns the number of damaged blocks. The descendants of a lost one are not checked.
+/// Returns the number of damaged blocks, markers and names. The descendants of a lost block are not
+/// checked.
 pub(crate) fn read_back(
     source: &Source<'_>,
     manifest: &Manifest,
     manifest_cid: &Cid,
 ) -> Result<u64> {
-    let (mut todo, mut bad) = (roots(manifest, manifest_cid)?, 0);
+    let mut bad = u64::from(repair_marker(source)?);
+    bad += u64::from(lacks_a_name(source, manifest, manifest_cid)?);
+
+    let mut todo = roots(manifest, manifest_cid)?;
     while let Some(id) = todo.pop() {
         let read = read_and_repair(source, &id).map(|(data, was_repaired)| {
             bad += u64::from(was_repaired);

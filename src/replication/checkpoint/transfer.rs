@@ -82,6 +82,18 @@ pub(crate) fn upload_second_copies(
     source.call(put(1))
 }
 
+/// Gives a backend two intact markers, if it has room. Returns whether one was written.
+pub(crate) fn repair_marker(source: &Source<'_>) -> Result<bool> {
+    let Some(copies) = source.backend.second_copies() else { return Ok(false) };
+    match source.call(copies.repair_marker()) {
+        Err(error) if is_full(&error) => {
+            tracing::warn!(%error, "the backend's marker has only one copy");
+            Ok(false)
+        }
+        repaired => repaired,
+    }
+}
+
 fn upload_with(
     bridge: &Bridge,
     path: &Path,

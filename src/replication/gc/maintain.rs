@@ -1,23 +1,78 @@
 //! The upkeep of a backend's packs between GC passes.
 
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
 use super::collector::BackendCollector;
+use crate::backends::{Backend, ScrubStep};
+use crate::metadata::Note;
+use crate::replication::backend::calls::BackendCalls;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
-use crate::types::BackendId;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::machine::apart;
+use crate::types::{BackendId, Timestamp};
+
+/// One pass over the packs of a backend. It is stored, so that short mounts complete it too.
+#[derive(Serialize, Deserialize)]
+struct ScrubRound {
+    started: Timestamp,
+    /// The name after which to continue, unless the round is complete.
+    next: Option<String>,
+}
 
 impl BackendCollector {
-    /// Updates a backend's stored index and deletes its replaced packs, if either is due. Makes no
-    /// request otherwise.
-    pub(crate) fn maintain(&self, id: &BackendId) -> Result<(), ReplicationError> {
-        let Some((backend, down)) = self.shared.registry.get_with_cancel(id) else { return Ok(()) };
+    /// Returns the backend if it takes writes now.
+    fn writable(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, BackendCalls)> {
+        let (backend, down) = self.shared.registry.get_with_cancel(id)?;
         let places = self.shared.registry.places();
         let takes_writes = places.get(id).is_some_and(|place| place.available && !place.paused);
-        if !takes_writes || !backend.needs_maintenance() {
-            return Ok(());
+        (takes_writes && !backend.capabilities().read_only)
+            .then(|| (backend, self.shared.calls.until(down)))
+    }
+
+    /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any of
+    /// that is due. Makes no request otherwise.
+    pub(crate) fn maintain(&self, id: &BackendId) -> Result<()> {
+        let Some((backend, calls)) = self.writable(id) else { return Ok(()) };
+        // Neither job may hold up the other by failing.
+        let scrubbed = self.continue_scrub(id);
+
+        if backend.needs_maintenance() {
+            self.shared.registry.activity().note();
+            let source = Source { backend: &backend, bridge: &calls.bridge };
+            self.checkpointer.verify_claim(id, &source)?;
+            calls.wait(backend.maintain())?;
         }
+        scrubbed
+    }
+
+    /// Takes the next step of the round that begins once in each scrub period.
+    fn continue_scrub(&self, id: &BackendId) -> Result<()> {
+        let notes = &self.shared.namespace.notes;
+        let note = Note::PackScrub(id);
+        let now = self.shared.clock.now();
+        let Some(mut round) = notes.read::<ScrubRound>(&note)? else {
+            return Ok(notes.write(&note, &ScrubRound { started: now, next: None })?);
+        };
+
+        if round.next.is_none() {
+            if apart(round.started, now) < self.shared.machine.options().scrub_period {
+                return Ok(());
+            }
+            round.started = now;
+        }
+        round.next = self.scrub_packs(id, &round.next.unwrap_or_default())?.next;
+        Ok(notes.write(&note, &round)?)
+    }
+
+    /// Verifies the structure of a few packs whose names sort after `after`, and repairs it.
+    pub(crate) fn scrub_packs(&self, id: &BackendId, after: &str) -> Result<ScrubStep> {
+        let (backend, calls) = self.writable(id).ok_or(ReplicationError::WentDown)?;
+        let Some(copies) = backend.second_copies() else { return Ok(ScrubStep::default()) };
+
         self.shared.registry.activity().note();
-        let calls = self.shared.calls.until(down);
         self.checkpointer.verify_claim(id, &Source { backend: &backend, bridge: &calls.bridge })?;
-        calls.wait(backend.maintain())
+        calls.wait(copies.scrub_packs(after))
     }
 }

@@ -7,22 +7,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::names::{manifest_names, manifest_prefix};
 use super::tombstone::Tombstone;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::MetadataError;
-use crate::metadata::checkpoint::Manifest;
+use crate::metadata::checkpoint::{Manifest, Table};
 use crate::replication::checkpoint::transfer::{Source, has_content, is_damage};
 use crate::replication::error::Result;
 use crate::replication::journal::reader::{Changed, JournalCopy};
-use crate::runtime::replace_file;
+use crate::runtime::{if_exists, replace_file};
 use crate::types::{Cid, Timestamp, VolumeId, cid};
-
-/// Local checkpoint files have 12 digits for the sequence.
-const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;
-
-pub(crate) fn manifest_prefix(volume: &VolumeId) -> String {
-    format!("volumes/{volume}/manifest-")
-}
 
 pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/conflict-")
@@ -31,19 +25,6 @@ pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
 /// Returns the volume that a name belongs to, or `None` for a foreign file.
 pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
     name.strip_prefix("volumes/")?.split_once('/')?.0.parse().ok()
-}
-
-/// Returns the sequence and CID of each of a volume's manifest names, oldest first. Ignores foreign
-/// files.
-pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<(u64, Cid)> {
-    let prefix = manifest_prefix(volume);
-    let parse = |(name, id): &(String, Cid)| {
-        let digits = name.strip_prefix(&prefix).filter(|digits| digits.len() == 20)?;
-        Some((digits.parse().ok().filter(|sequence| *sequence < SEQUENCE_LIMIT)?, *id))
-    };
-    let mut parsed: Vec<(u64, Cid)> = names.iter().filter_map(parse).collect();
-    parsed.sort();
-    parsed
 }
 
 /// A decoded manifest with its CID and encoded bytes.
@@ -94,6 +75,11 @@ impl Head {
         Ok(Self { journal: Some(journal), ..head })
     }
 
+    /// Returns whether damage in the journal explains a missing patch, also before the checkpoint.
+    pub fn has_damaged_journal(&self) -> Result<bool> {
+        self.journal.as_ref().map_or(Ok(false), |journal| journal.copy.has_inner_damage())
+    }
+
     pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self> {
         if *id == cid::of_nothing() {
             return Err(BackendError::new(ErrorKind::Corrupt, "the name is damaged").into());
@@ -115,6 +101,20 @@ impl Head {
     /// Downloads and verifies the checkpoint's files and patches into `dir`. Each file comes from
     /// the first source that has it intact.
     pub fn download(&self, sources: &[Source<'_>], dir: &Path) -> Result<()> {
+        self.download_tables(sources, dir, None)
+    }
+
+    /// Like [`Self::download`], but does without the events if no source has them intact.
+    pub fn download_essentials(&self, sources: &[Source<'_>], dir: &Path) -> Result<()> {
+        self.download_tables(sources, dir, Some(Table::Events))
+    }
+
+    fn download_tables(
+        &self,
+        sources: &[Source<'_>],
+        dir: &Path,
+        dispensable: Option<Table>,
+    ) -> Result<()> {
         fs::create_dir_all(dir)?;
         let (copy, delta) = match &self.journal {
             Some(journal) => (Arc::clone(&journal.copy), journal.delta.as_ref()),
@@ -148,7 +148,15 @@ impl Head {
                     (Err(error), _) => result = Err(error),
                 }
             }
-            result?;
+
+            let is_dispensable = dispensable.is_some_and(|table| table.name() == file.table);
+            match result {
+                Err(error) if is_dispensable && is_damage(&error) => {
+                    tracing::warn!(%error, table = file.table, "continuing without a damaged table");
+                    if_exists(fs::remove_file(&path))?;
+                }
+                result => result?,
+            }
         }
         Ok(())
     }

@@ -7,6 +7,7 @@
 
 mod conflicts;
 mod heads;
+mod names;
 mod tombstone;
 
 use std::collections::BTreeMap;
@@ -17,8 +18,11 @@ use uuid::Uuid;
 
 pub(super) use self::conflicts::id_of as conflict_id;
 pub(crate) use self::conflicts::{Conflict, Conflicts};
+pub(super) use self::heads::volume_of;
 pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
-pub(super) use self::heads::{manifest_names, manifest_prefix, volume_of};
+pub(super) use self::names::{
+    is_second_name, manifest_name, manifest_names, manifest_prefix, second_name,
+};
 pub(crate) use self::tombstone::{BackendList, Tombstone};
 use super::checkpoint::local_manifests::{newest_local, newest_number};
 use super::error::ReplicationError;

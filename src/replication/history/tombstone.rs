@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::heads::{manifest_names, manifest_prefix};
+use super::names::{manifest_names, manifest_prefix};
 use crate::backends::{Backend, ErrorKind};
 use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::Result;

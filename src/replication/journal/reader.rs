@@ -33,8 +33,8 @@ pub(crate) struct JournalCopy {
     file: Option<File>,
     len: u64,
     records: BTreeMap<(WriterId, u64), Range<u64>>,
-    /// For each stream, the last record that is followed by a damaged one.
-    torn_after: BTreeMap<WriterId, u64>,
+    /// For each stream, the records that are followed by a damaged one, or 0 for its start.
+    torn_after: BTreeMap<WriterId, BTreeSet<u64>>,
     /// The records that were seen after damage in a segment, with what they change.
     after_damage: BTreeMap<(WriterId, u64), Changed>,
 }
@@ -74,8 +74,7 @@ impl JournalCopy {
                     self.after_damage.insert(key, Changed::by(&record));
                 }
                 if decoded.is_torn {
-                    let torn = self.torn_after.entry(stream).or_default();
-                    *torn = (*torn).max(*last);
+                    self.torn_after.entry(stream).or_default().insert(*last);
                 }
             }
         }
@@ -122,7 +121,7 @@ impl JournalCopy {
             usable.push(at);
             last = Some(header);
         }
-        let is_torn = self.torn_after.get(&stream) >= Some(&position);
+        let is_torn = self.torn_after.get(&stream).and_then(BTreeSet::last) >= Some(&position);
         tail.damage = problem.or(is_torn.then_some("is incomplete")).map(|problem| {
             format!("the journal after record {position}: the next record {problem}")
         });
@@ -169,6 +168,26 @@ impl JournalCopy {
             }
         }
         Ok(lost)
+    }
+
+    /// Returns whether damage has cost a record that others follow, on every backend that was read.
+    /// Unlike a torn end, a crash does not explain that.
+    pub fn has_inner_damage(&self) -> Result<bool> {
+        if self.after_damage.keys().any(|key| !self.records.contains_key(key)) {
+            return Ok(true);
+        }
+
+        for (stream, positions) in &self.torn_after {
+            for position in positions {
+                let later = (*stream, position.saturating_add(1))..=(*stream, u64::MAX);
+                if let Some((_, at)) = self.records.range(later).next()
+                    && self.read(at)?.header.previous != *position
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Saves the patches of the history `versions` in the checkpoint folder `dir`.

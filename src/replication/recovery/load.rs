@@ -16,7 +16,7 @@ use crate::replication::checkpoint::checkpointer::INHERITED;
 use crate::replication::checkpoint::local_manifests::newest_local;
 use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_prefix, volumes_on};
+use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_name, volumes_on};
 use crate::replication::journal::patches::SavedPatches;
 use crate::replication::policy::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
@@ -122,6 +122,8 @@ pub(crate) struct Loaded {
     checkpoints: PathBuf,
     /// The journal of every backend was read, so a patch that is missing will not turn up.
     has_whole_journal: bool,
+    /// Damage has cost records, which may have had acknowledged patches.
+    has_damaged_journal: bool,
     /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
     pub lost_changes: Option<BTreeSet<Ino>>,
     /// A checkpoint that is newer than the loaded state is damaged on every backend.
@@ -146,7 +148,14 @@ impl Loaded {
         }
         let rolled_back = roll_back(namespace, &unsent, &incomplete)?;
         self.recovered.unsent = rolled_back.unsent;
-        Ok((self.recovered, rolled_back.has_undone_acknowledged))
+
+        let has_lost_patches =
+            self.has_damaged_journal && self.recovered.unsent != Unsent::default();
+        if has_lost_patches {
+            let reason = "the journal is damaged, so some files lack writes that it had";
+            self.recovered.skipped.push(reason.to_owned());
+        }
+        Ok((self.recovered, rolled_back.has_undone_acknowledged || has_lost_patches))
     }
 
     /// Returns whether every backend of the checkpoint is in the survey. One whose id is unknown is
@@ -173,7 +182,7 @@ pub(crate) fn load_newest(
         }
         unread.push(format!("the journal of backend \"{id}\": {error}"));
     }
-    let name = |sequence: u64| format!("{}{sequence:020}", manifest_prefix(&survey.volume));
+    let name = |sequence: u64| manifest_name(&survey.volume, sequence);
     let (mut heads, mut failures) = (Vec::<Head>::new(), Vec::new());
     let mut newest_damaged = 0;
     for one in &survey.backends {
@@ -198,7 +207,7 @@ pub(crate) fn load_newest(
     };
     for head in ranked(heads) {
         let tip = head.with_journal(&journal.copy)?;
-        match tip.download(&survey.sources_of(&head), checkpoints) {
+        match tip.download_essentials(&survey.sources_of(&head), checkpoints) {
             Ok(()) => {
                 failpoint::reach("recover.fetched");
                 let mut loaded = load_head(&tip, (namespace, checkpoints), false)?;
@@ -299,6 +308,7 @@ pub(crate) fn load_head(
         recovered,
         checkpoints: checkpoints.to_owned(),
         has_whole_journal: false,
+        has_damaged_journal: head.has_damaged_journal()?,
         lost_changes: None,
         has_lost_checkpoint: false,
     })

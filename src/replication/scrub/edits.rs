@@ -34,7 +34,8 @@ pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) ->
 pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &CopyRecord) -> bool {
     let digest = root.hash().digest().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
     let chance = f64::from(digest) / f64::from(u32::MAX);
-    shared.machine.options().scrub_period.mul_f64(chance) <= apart(old.at, shared.clock.now())
+    let period = shared.machine.options().scrub_period;
+    chance <= apart(old.at, shared.clock.now()).div_duration_f64(period)
 }
 
 fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<Option<Cid>> {

@@ -1,5 +1,5 @@
-//! Keeps the pack index on each backend up to date, and deletes replaced packs after their grace
-//! period.
+//! Keeps the pack index on each backend up to date, scrubs the packs' labels, and deletes replaced
+//! packs after their grace period.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
         for (id, _) in registry.reachable() {
             backoffs.entry(id.clone()).or_default().run(|| match collector.maintain(&id) {
                 Err(error) if !shutdown.is_triggered() => {
-                    tracing::warn!(backend = %id, %error, "cannot update the pack index; retrying later");
+                    tracing::warn!(backend = %id, %error, "cannot maintain the packs; retrying later");
                     false
                 }
                 _ => true,

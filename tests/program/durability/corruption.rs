@@ -313,6 +313,7 @@ fn recovery_uses_newest_intact_checkpoint() {
     let names = || {
         let mut all = files(&world.path("b/names"));
         all.retain(|path| path.to_str().unwrap().contains("/manifest-"));
+        all.retain(|path| !path.to_str().unwrap().contains("-second-"));
         all
     };
     let newest = names().pop().unwrap();

@@ -1,12 +1,11 @@
-//! Damage to one object of a backend never costs the volume.
+//! Damage to one object of a backend never costs the volume. `tests/operator/sweep.py` tries every
+//! object.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{
-    Random, Volume, World, content, has_block_of, seed, sized, wait_until, write_files,
-};
+use crate::support::{Random, Volume, World, content, has_block_of, wait_until, write_files};
 
 const POLICY: &str = "min=2,target=2";
 /// Each of these files is one block.
@@ -60,30 +59,26 @@ fn recover_files(world: &World, label: &str) -> usize {
 }
 
 #[test]
-fn damage_to_any_block_or_pack_costs_only_the_files_in_it() {
+fn marker_and_newest_name_have_a_copy_that_repairs_them() {
     let world = World::mountable();
-    volume_with_history(&world);
-    let mut trials = Vec::new();
-    for path in objects(&world, &["b/blocks", "b/packs"]) {
-        let len = fs::metadata(&path).unwrap().len();
-        trials.extend([Some(0), Some(len / 2), Some(len - 1), None].map(|at| (path.clone(), at)));
-    }
-    assert!(trials.len() > 40);
-    fastrand::Rng::with_seed(seed()).shuffle(&mut trials);
+    let volume = volume_with_history(&world);
+    let marker = fs::read(world.path("b/cairn-backend.json")).unwrap();
+    let newest_names = || {
+        let mut names = objects(&world, &["b/names"]);
+        names.split_off(names.len() - 2)
+    };
 
-    for (path, flipped) in trials.iter().take(sized(12, usize::MAX)) {
-        let intact = fs::read(path).unwrap();
-        let has_file = |n: &usize| intact.windows(64).any(|part| part == &content(*n)[..64]);
-        let files_in_it = (0..FILES).filter(has_file).count();
-        match flipped {
-            Some(at) => flip(path, *at),
-            None => fs::remove_file(path).unwrap(),
-        }
+    for (position, name) in ["b/cairn-backend.json", "b/cairn-backend-2.json"].iter().enumerate() {
+        flip(&world.path(name), 20);
+        fs::remove_file(&newest_names()[position]).unwrap();
+        assert_eq!(recover_files(&world, name), FILES);
 
-        let label = format!("{} at {flipped:?}", path.display());
-        let may_lose = if flipped.is_some() { files_in_it.min(1) } else { files_in_it };
-        assert!(recover_files(&world, &label) >= FILES - may_lose, "{label}");
-        fs::write(path, intact).unwrap();
+        let mount = volume.mount();
+        world.cairn(&["pin", "verify", &mount.text(""), "--wait"]).ok();
+        mount.umount().ok();
+        assert_eq!(fs::read(world.path(name)).unwrap(), marker);
+        let values: Vec<_> = newest_names().iter().map(|path| fs::read(path).unwrap()).collect();
+        assert_eq!(values[0], values[1]);
     }
 }
 
@@ -146,4 +141,20 @@ fn gc_names_the_lost_file_that_stops_it() {
         volume.cairn(&["gc", "--run", "--no-grace"]).may_fail();
         !has_block_of(&world.path("b"), 1)
     });
+}
+
+#[test]
+fn recovery_does_without_the_table_of_events() {
+    let world = World::mountable();
+    let volume = volume_with_history(&world);
+    world.remove_second_copies("b");
+    for table in world.run_ok("find", &[&volume.text(), "-name", "events.parquet"]).lines() {
+        let block = cairnfs::types::cid::of_raw(&fs::read(table).unwrap()).to_string();
+        assert_ne!(world.run_ok("find", &["b", "-name", &block, "-print", "-delete"]), "");
+    }
+
+    let (recovered, run) = world.recover("b", "first");
+    assert!(run.stderr.contains("without a damaged table"), "{run:?}");
+    recovered.mount_apart(&[]).0.umount().ok();
+    assert_eq!(recover_files(&world, "after the next mount"), FILES);
 }

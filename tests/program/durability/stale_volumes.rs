@@ -140,6 +140,7 @@ fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
     let urls = [world.backend_url("b"), world.archives_url("car", "c")];
     let volume = world.volume_on(&urls, "min=3,target=3,on_degraded=fail");
     write_files(&volume.mount().at, 0..3);
+    world.run_ok("find", &["b/names", "c/names", "-name", "*-second-*", "-delete"]);
     for root in ["b", "c"].map(|name| world.path(name)) {
         let all: Vec<_> = snapshot(&root).into_keys().map(|path| root.join(path)).collect();
         let names: Vec<_> =

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use crate::support::{Random, World, all_read, run, write_files};
+use crate::support::{Random, World, all_read, run, wait_until, write_files};
 
 #[test]
 fn file_with_a_missing_leaf_is_not_readable() {
@@ -20,7 +20,7 @@ fn file_with_a_missing_leaf_is_not_readable() {
     assert_ne!(world.run_ok("find", &["b", "-name", &leaf, "-print", "-delete"]), "");
     let recovered = world.folder("recovered");
     let from = world.backend_url("b");
-    let words = ["/large", "readable files: 1 of 2", "can be mounted"];
+    let words = ["/large", "not verified: 1 of 2", "can be mounted"];
     recovered.cairn(&["recover", "--from", &from]).fails(6, &words);
     assert!(recovered.conditions().contains(&"unreadable_files".to_owned()));
 }
@@ -37,7 +37,7 @@ fn deleted_open_file_is_not_counted() {
     volume.cairn(&["checkpoint", "--now"]).ok();
     let (_, run) = world.recover("b", "recovered");
     assert!(run.stdout.contains("Recovered 1 file (100 B)"), "{run:?}");
-    assert!(run.stderr.ends_with("readable files: 1 of 1\n"), "{run:?}");
+    assert!(run.stderr.ends_with("not verified: 1 of 1\n"), "{run:?}");
 }
 
 #[test]
@@ -94,16 +94,40 @@ fn file_of_a_cache_with_one_copy_survives_two_recoveries() {
 
 #[test]
 fn damage_inside_the_journal_is_no_success() {
+    recover_from_damaged_journal(false);
+}
+
+#[test]
+fn damaged_patch_before_the_checkpoint_is_no_success() {
+    recover_from_damaged_journal(true);
+}
+
+fn recover_from_damaged_journal(has_later_checkpoint: bool) {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
-    volume.set(&["commit.replicate_open_s=3600", "checkpoint.delta_interval_s=3600"]);
+    let interval = if has_later_checkpoint { 1 } else { 3600 };
+    let interval = format!("checkpoint.delta_interval_s={interval}");
+    volume.set(&["commit.replicate_open_s=3600", &interval]);
     let mount = volume.mount();
     let mut file = File::create(mount.path("ledger")).unwrap();
     let entry = |number| Random::new(number).bytes(2000);
     for number in 0..12 {
         file.write_all(&entry(number)).and_then(|()| file.sync_all()).unwrap();
     }
+    // Starting a command would close a copy of the descriptor, and so seal the file.
+    let folder = fs::read_dir(world.path("b/names/volumes")).unwrap().next().unwrap().unwrap();
+    let newest = || {
+        let names = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name());
+        let names = names.map(|name| name.into_string().unwrap());
+        names.filter_map(|name| name.strip_prefix("manifest-")?.parse::<u64>().ok()).max()
+    };
+    for round in (0..3).filter(|_| has_later_checkpoint) {
+        let before = newest();
+        fs::create_dir(mount.path(&round.to_string())).unwrap();
+        wait_until("a checkpoint is published", || newest() > before);
+    }
     mount.kill();
+
     let mut damaged = 0;
     for segment in fs::read_dir(world.path("b/journal")).unwrap() {
         let path = segment.unwrap().path();

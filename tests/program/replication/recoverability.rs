@@ -40,11 +40,11 @@ fn status_and_recovery_report_backend_contents() {
         fs::remove_dir_all(world.path(lost)).unwrap();
     }
     let (whole, run) = world.recover("all", "whole");
-    assert!(run.stderr.ends_with("readable files: 30 of 30\n"), "{run:?}");
+    assert!(run.stderr.ends_with("not verified: 30 of 30\n"), "{run:?}");
     whole.mount_with(&["--read-only"]).assert_files(&(0..30).collect::<Vec<_>>());
     fs::remove_dir_all(world.path("all")).unwrap();
     let (part, run) = world.recover("d", "part");
-    assert!(run.stderr.ends_with(&format!("readable files: {held} of 30\n")), "{run:?}");
+    assert!(run.stderr.ends_with(&format!("not verified: {held} of 30\n")), "{run:?}");
     assert!(run.stderr.contains("\n  /f") && run.stderr.contains("(on all, "), "{run:?}");
     part.set(&["events.alarm_after_s=1"]);
     let _mount = part.mount();

@@ -159,7 +159,9 @@ fn only_an_overdue_or_failing_disk_raises_an_alarm() {
     wait_until("the alarm has ended", || volume.alarm("usb").is_none());
     await_ok(&volume);
 
-    fs::write(world.path("safe/cairn-backend.json"), "damaged").unwrap();
+    for marker in ["safe/cairn-backend.json", "safe/cairn-backend-2.json"] {
+        fs::write(world.path(marker), "damaged").unwrap();
+    }
     rename(&world, "safe", "usb");
     wait_until("the fault is reported", || volume.alarm("usb").is_some());
 }

@@ -20,6 +20,7 @@ use crate::runtime::failpoint;
 
 /// A larger write puts a segment into large folios, which every append and flush would then walk.
 const WRITE_BYTES: usize = 32 << 10;
+const SECTOR_BYTES: usize = 4096;
 
 /// Maps a missing file to `None`.
 fn optional<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
@@ -80,8 +81,25 @@ fn append(
 fn read(root: &Root, name: &str, len: u64) -> Result<Option<Bytes>, Errno> {
     let Some(file) = optional(open(root, name, OFlags::RDONLY))? else { return Ok(None) };
     let mut data = Vec::new();
-    file.take(len).read_to_end(&mut data).map_err(|error| errno_of(&error))?;
-    Ok(Some(data.into()))
+    match (&file).take(len).read_to_end(&mut data).map_err(|error| errno_of(&error)) {
+        Ok(_) => Ok(Some(data.into())),
+        Err(errno) if root.is_bad_sector(errno) => read_by_sector(root, &file, len).map(Some),
+        Err(errno) => Err(errno),
+    }
+}
+
+/// Reads a segment with bad sectors. They read as damage, and not as zeros, which end a segment.
+fn read_by_sector(root: &Root, file: &File, len: u64) -> Result<Bytes, Errno> {
+    let stored = file.metadata().map_err(|error| errno_of(&error))?.len();
+    let mut data = vec![0; len.min(stored) as usize];
+    for (number, sector) in data.chunks_mut(SECTOR_BYTES).enumerate() {
+        let read = file.read_exact_at(sector, (number * SECTOR_BYTES) as u64);
+        match read.map_err(|error| errno_of(&error)) {
+            Err(errno) if root.is_bad_sector(errno) => sector.fill(u8::MAX),
+            read => read?,
+        }
+    }
+    Ok(data.into())
 }
 
 fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {

@@ -7,11 +7,12 @@ use std::os::fd::AsFd;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::errno::errno_of;
 use super::root::{Root, entries, make_dir, open_dir};
 use crate::backends::check;
 use crate::backends::error::Result;
 use crate::runtime::failpoint;
-use crate::types::Cid;
+use crate::types::{Cid, cid};
 
 /// Read limit for a name file, in bytes. A valid file holds a single CID and is much smaller.
 const FILE_MAX: u64 = 4096;
@@ -30,7 +31,7 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
         .names
         .as_fd()
         .try_clone_to_owned()
-        .map_err(|e| root_dir.fail("open the folder `names` of", super::errno::errno_of(&e)))?;
+        .map_err(|e| root_dir.fail("open the folder `names` of", errno_of(&e)))?;
     let (parents, leaf) =
         name.rsplit_once('/').map_or(("", name), |(parents, leaf)| (parents, leaf));
     for part in parents.split('/').filter(|part| !part.is_empty()) {
@@ -102,10 +103,11 @@ fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
         }
     };
     let mut text = Vec::new();
-    File::from(fd).take(FILE_MAX).read_to_end(&mut text).map_err(|error| {
-        root_dir.fail(&format!("read the name `{name}` of"), super::errno::errno_of(&error))
-    })?;
-    Ok(Some(check::name_value(&text)))
+    match File::from(fd).take(FILE_MAX).read_to_end(&mut text).map_err(|error| errno_of(&error)) {
+        Ok(_) => Ok(Some(check::name_value(&text))),
+        Err(errno) if root_dir.is_bad_sector(errno) => Ok(Some(cid::of_nothing())),
+        Err(errno) => Err(root_dir.fail(&format!("read the name `{name}` of"), errno)),
+    }
 }
 
 /// Deletes a name, leaving its parent directories in place.

@@ -294,6 +294,10 @@ impl PackStore for Packs {
         self.run(move |folder| folder.swap(before.as_ref(), &head)).await
     }
 
+    async fn repair_marker(&self) -> Result<bool> {
+        self.run(|folder| folder.blocks.root_dir.repair_marker()).await
+    }
+
     fn hold(&self, bytes: u64) {
         self.folder.blocks.packed.store(bytes, Ordering::Relaxed);
     }

@@ -11,10 +11,12 @@ use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, RenameFlags, Sta
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::errno::{errno_of, explain};
+use super::errno::{errno_of, explain, of_block};
 use super::sync::Syncer;
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::marker::{MARKER, MARKER_MAX, Marker, no_marker};
+use crate::backends::marker::{
+    MARKER, MARKER_MAX, Marker, MarkerCopy, MarkerRepair, SECOND_MARKER, either, is_lost, no_marker,
+};
 use crate::runtime::{Writeback, write_direct};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
@@ -179,6 +181,28 @@ impl Root {
         explain(&self.path, action, errno)
     }
 
+    /// Returns whether a read has failed for a bad sector, on a disk that works otherwise.
+    pub(super) fn is_bad_sector(&self, errno: Errno) -> bool {
+        of_block(self.fail("read in", errno), || self.try_disk(false)).kind == ErrorKind::Corrupt
+    }
+
+    /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
+    pub(super) fn repair_marker(&self) -> Result<bool> {
+        self.check()?;
+        let read = |name| read_marker_copy(&self.path, &self.dir, name);
+        let location = self.path.to_string_lossy();
+        let repair = MarkerRepair::plan(self.id, &location, read(MARKER), read(SECOND_MARKER))?;
+
+        let fail = |errno| self.fail("write the marker of", errno);
+        for name in &repair.names {
+            let file = self.write_temporary(&repair.text)?;
+            self.sync.files(&[file.as_fd()]).map_err(fail)?;
+            file.move_to(self.dir.as_fd(), name).map_err(fail)?;
+            self.sync.dir(&self.dir).map_err(fail)?;
+        }
+        Ok(!repair.names.is_empty())
+    }
+
     /// Writes `data` to a new file in `tmp`. The caller must sync it.
     pub(super) fn write_temporary(&self, data: &[u8]) -> Result<Temporary<'_>> {
         self.fill_temporary(|mut file| file.write_all(data))
@@ -257,17 +281,16 @@ impl Root {
             Err(e) if matches!(e.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied)
         );
         if refused || !writable {
-            self.try_read()?;
+            self.try_read(MARKER).or_else(|error| self.try_read(SECOND_MARKER).or(Err(error)))?;
         }
         wrote
     }
 
-    /// Reads the start of the marker, bypassing the page cache if possible.
-    fn try_read(&self) -> Result<()> {
+    /// Reads the start of a marker, bypassing the page cache if possible.
+    fn try_read(&self, name: &str) -> Result<()> {
         let fail = |errno| self.fail("read the marker of", errno);
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-        let marker =
-            rustix::fs::open(self.path.join(MARKER), flags, Mode::empty()).map_err(fail)?;
+        let marker = rustix::fs::open(self.path.join(name), flags, Mode::empty()).map_err(fail)?;
         // Evict the marker from the page cache. If that fails, the read may be served from memory.
         if let Err(errno) = rustix::fs::fadvise(&marker, 0, None, Advice::DontNeed) {
             tracing::debug!(%errno, "cannot evict the marker from the page cache");
@@ -385,17 +408,30 @@ pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>> {
     }
 }
 
-fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>> {
+fn read_marker(path: &Path, root: &OwnedFd) -> MarkerCopy {
+    let first = read_marker_copy(path, root, MARKER);
+    if !is_lost(&first) {
+        return first;
+    }
+    either(first, read_marker_copy(path, root, SECOND_MARKER)).map_err(|error| match error.kind {
+        // If neither copy can be read, the whole disk may have failed.
+        ErrorKind::Corrupt => BackendError { kind: ErrorKind::Other, ..error },
+        _ => error,
+    })
+}
+
+fn read_marker_copy(path: &Path, root: &OwnedFd, name: &str) -> MarkerCopy {
+    let fail = |errno| of_block(explain(path, "read the marker of", errno), || Ok(()));
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let fd = match rustix::fs::openat(root, MARKER, flags, Mode::empty()) {
+    let fd = match rustix::fs::openat(root, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
-        other => other.map_err(|errno| explain(path, "read the marker of", errno))?,
+        other => other.map_err(fail)?,
     };
     let mut bytes = Vec::new();
     File::from(fd)
         .take(MARKER_MAX as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| explain(path, "read the marker of", errno_of(&error)))?;
+        .map_err(|error| fail(errno_of(&error)))?;
     Marker::decode(&bytes, &path.display().to_string()).map(Some)
 }
 

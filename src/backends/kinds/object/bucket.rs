@@ -15,7 +15,9 @@ use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::marker::{MARKER, Marker, no_marker};
+use crate::backends::marker::{
+    MARKER, Marker, MarkerCopy, MarkerRepair, SECOND_MARKER, either, is_lost, no_marker,
+};
 use crate::backends::notice::Topic;
 use crate::types::printable;
 
@@ -23,7 +25,7 @@ use crate::types::printable;
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> {
     let operator = &store.small;
     let location = store.about.location.as_str();
-    if let Some(id) = marker(operator, location).await? {
+    if let Some(id) = marker(store).await? {
         return Ok(id);
     }
     if !create {
@@ -50,7 +52,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
         Err(error) if !matches!(status_of(&error), Some(409 | 412)) => {
             Err(explain(location, "create a backend in", error))
         }
-        _ => marker(operator, location).await?.ok_or_else(|| {
+        _ => marker(store).await?.ok_or_else(|| {
             let message = format!("{location} does not return the {MARKER} that was just written");
             BackendError::new(ErrorKind::Unavailable, message)
         }),
@@ -85,21 +87,45 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
 }
 
 /// Returns the ID in the marker, or `None` if there is no marker.
-async fn marker(operator: &Operator, location: &str) -> Result<Option<Uuid>> {
-    match operator.read(MARKER).await {
-        Ok(bytes) => Marker::decode(&bytes.to_vec(), location).map(|marker| Some(marker.id)),
+async fn marker(store: &Store) -> Result<Option<Uuid>> {
+    let mut found = marker_copy(store, MARKER).await;
+    if is_lost(&found) && !store.is_on_chain {
+        found = either(found, marker_copy(store, SECOND_MARKER).await);
+    }
+    Ok(found?.map(|marker| marker.id))
+}
+
+async fn marker_copy(store: &Store, name: &str) -> MarkerCopy {
+    let location = &store.about.location;
+    match store.small.read(name).await {
+        Ok(bytes) => Marker::decode(&bytes.to_vec(), location).map(Some),
         Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(explain(location, "read the marker of", error)),
     }
 }
 
 impl Bucket {
+    /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
+    pub(super) async fn repair_marker(&self) -> Result<bool> {
+        let store = &self.store;
+        let (first, second) =
+            tokio::join!(marker_copy(store, MARKER), marker_copy(store, SECOND_MARKER));
+        let repair = MarkerRepair::plan(self.id, &store.about.location, first, second)?;
+
+        let text = Bytes::from(repair.text);
+        for name in &repair.names {
+            let written = self.overwrite(name, &text, WriteOptions::default()).await;
+            written.map_err(|error| self.fail_to_write("the marker", error))?;
+        }
+        Ok(!repair.names.is_empty())
+    }
+
     /// Fails unless the marker still has the ID that was read at open. This prevents reporting
     /// blocks as missing from a bucket that was deleted, emptied or recreated. Costs one small
     /// read.
     pub(crate) async fn check(&self) -> Result<()> {
         let location = &self.store.about.location;
-        let message = match marker(&self.store.small, location).await? {
+        let message = match marker(&self.store).await? {
             Some(id) if id == self.id => return Ok(()),
             Some(_) => format!("{location} is not the backend that was opened: was it recreated?"),
             None if self.store.is_filesystem => {

@@ -203,6 +203,10 @@ impl PackStore for Packs {
         written.map(|()| true).map_err(|error| self.fail("write", "head", error))
     }
 
+    async fn repair_marker(&self) -> Result<bool> {
+        self.0.repair_marker().await
+    }
+
     fn hold(&self, bytes: u64) {
         self.0.counter.hold(bytes);
     }

@@ -26,7 +26,7 @@ use crate::backends::http::{lost_requests, send_queues};
 use crate::backends::kinds::object::Extension;
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::kinds::object::transport::read_body;
-use crate::backends::marker::MARKER;
+use crate::backends::marker::{MARKER, SECOND_MARKER};
 use crate::backends::pacing::admit_request;
 use crate::runtime::progress::restart_deadline;
 
@@ -237,7 +237,7 @@ impl Remote {
     /// Once per session, merges duplicate names and removes abandoned uploads.
     /// The marker is exempt: until it has been read, the folder may be any folder of the user.
     async fn clean_before(&self, key: &str) -> Result<()> {
-        if !self.writable || key == MARKER {
+        if !self.writable || key == MARKER || key == SECOND_MARKER {
             return Ok(());
         }
         let clean = || async {

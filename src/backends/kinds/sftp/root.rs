@@ -11,7 +11,9 @@ use super::connection::{Connection, ConnectionPool, Temporary};
 use super::error::{Failure, explain};
 use super::settings::SftpSettings;
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::marker::{MARKER, MARKER_MAX, Marker, no_marker};
+use crate::backends::marker::{
+    MARKER, MARKER_MAX, Marker, MarkerCopy, SECOND_MARKER, either, is_lost, no_marker,
+};
 use crate::types::{Timestamp, printable};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
@@ -98,8 +100,16 @@ pub(super) async fn open_or_create(
 
 /// Returns the ID in the marker, or `None` if there is no marker.
 async fn marker(link: &Arc<Connection>, at: &str, root: &str) -> Result<Option<Uuid>> {
-    match link.read(&format!("{root}/{MARKER}"), None, MARKER_MAX as u64).await {
-        Ok(Some((bytes, _))) => Marker::decode(&bytes, at).map(|marker| Some(marker.id)),
+    let mut found = marker_copy(link, at, &format!("{root}/{MARKER}")).await;
+    if is_lost(&found) {
+        found = either(found, marker_copy(link, at, &format!("{root}/{SECOND_MARKER}")).await);
+    }
+    Ok(found?.map(|marker| marker.id))
+}
+
+async fn marker_copy(link: &Arc<Connection>, at: &str, path: &str) -> MarkerCopy {
+    match link.read(path, None, MARKER_MAX as u64).await {
+        Ok(Some((bytes, _))) => Marker::decode(&bytes, at).map(Some),
         Ok(None) => Ok(None),
         Err(failure) => Err(explain(at, "read the marker of", failure)),
     }

@@ -159,7 +159,7 @@ impl PackBackend {
         EncodedPack { store, encoding, tables, name, len }
     }
 
-    fn corrupt(&self, what: &str, why: &str) -> BackendError {
+    pub(super) fn corrupt(&self, what: &str, why: &str) -> BackendError {
         let message = format!("{what} in {} is damaged: {why}", self.pack_store.location());
         BackendError::new(ErrorKind::Corrupt, message)
     }
@@ -449,7 +449,7 @@ impl Backend for PackBackend {
     }
 
     fn second_copies(&self) -> Option<&dyn SecondCopies> {
-        Some(self)
+        self.has_free_writes().then_some(self as &dyn SecondCopies)
     }
 
     async fn put(&self, block: &Block) -> Result<()> {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::damage::rows_by_index;
+use super::damage::salvage::rows_by_index;
 use super::label::{self, BLOCKS_MAX, Contents, Label, Read, Row, Sealed, lost};
 use crate::content::car::{
     IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,

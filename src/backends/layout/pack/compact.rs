@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, local};
+use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, Label, Sealed};
@@ -210,7 +211,9 @@ impl PackBackend {
                 read => read,
             };
         }
-        let Some(bytes) = self.read_around_damage(name, len).await? else { return Ok(None) };
+        let Some(bytes) = read_around_damage(&*self.pack_store, name, 0..len).await? else {
+            return Ok(None);
+        };
         let label = PackFormat::of(name).label_or_scan(self.id, &bytes);
         Ok(Some((bytes, label)))
     }
@@ -253,7 +256,7 @@ impl PackBackend {
 
     /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
     /// that were retired and written.
-    async fn repack(&self, group: &[String]) -> Result<(usize, usize)> {
+    pub(super) async fn repack(&self, group: &[String]) -> Result<(usize, usize)> {
         let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
             return Ok((0, 0));

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, encode, local};
+use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
 use super::label::{BLOCKS_MAX, Label, Read};
@@ -18,12 +19,20 @@ use super::store::HeadState;
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::runtime::progress;
-use crate::types::error::{ErrorCode, damaged};
+use crate::types::error::{Error, ErrorCode, damaged};
 
 /// The interval between reports while many labels are read.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A head that fails its checksum in this many reads is damaged in the store, and not in transit.
 const HEAD_READS: usize = 3;
+
+pub(super) enum StoredLabel {
+    Intact(Label),
+    /// It is damaged, or of a newer format.
+    Unusable(Error),
+    /// The pack does not exist.
+    Missing,
+}
 
 impl PackBackend {
     /// Loads the index on first use. A writer also creates the head if it is missing, because
@@ -224,44 +233,53 @@ impl PackBackend {
                 read => read,
             };
         }
+
         let form = PackFormat::of(name);
-        let mut wanted = form.label_read_len().min(len);
-        let mut why = damaged("it is truncated");
-        for _ in 0..3 {
-            let part = match self.pack_store.read(name, Some(form.part(wanted, len))).await {
-                Ok(Some(part)) => part,
-                Ok(None) => return Ok(None),
-                Err(error) if error.kind == ErrorKind::Corrupt => {
-                    why = damaged(error);
-                    break;
+        let why = match self.read_plain_label(name, len).await? {
+            StoredLabel::Missing => return Ok(None),
+            StoredLabel::Unusable(why) => why,
+            StoredLabel::Intact(mut label) => {
+                let there = label.rows.iter().take_while(|row| form.is_within(row, len)).count();
+                if there < label.rows.len() {
+                    tracing::warn!(pack = name, "truncated pack; ignoring missing blocks");
+                    label.rows.truncate(there);
                 }
-                Err(error) => return Err(error),
-            };
-            match form.read_label(&part, len) {
-                Ok(Read::Whole(mut label)) => {
-                    let is_there = |row: &&super::label::Row| form.is_within(row, len);
-                    let there = label.rows.iter().take_while(is_there).count();
-                    if there < label.rows.len() {
-                        tracing::warn!(pack = name, "truncated pack; ignoring missing blocks");
-                        label.rows.truncate(there);
-                    }
-                    return Ok(Some(label));
-                }
-                Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
-                Ok(Read::More(_)) => break,
-                Err(wrong) => {
-                    why = wrong;
-                    break;
-                }
+                return Ok(Some(label));
             }
-        }
-        let newer = why.code != ErrorCode::Damaged;
-        let whole = if newer { None } else { self.read_around_damage(name, len).await? };
+        };
+
+        let whole = match why.code {
+            ErrorCode::Damaged => read_around_damage(&*self.pack_store, name, 0..len).await?,
+            _ => None,
+        };
         let found = whole.map(|bytes| form.label_or_scan(self.id, &bytes));
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
         tracing::warn!(pack = name, %why, found, "cannot read the pack label");
         Ok(label)
+    }
+
+    /// Reads the label of a pack that is not encoded, without falling back on a scan.
+    pub(super) async fn read_plain_label(&self, name: &str, len: u64) -> Result<StoredLabel> {
+        let form = PackFormat::of(name);
+        let mut wanted = form.label_read_len().min(len);
+        for _ in 0..3 {
+            let part = match self.pack_store.read(name, Some(form.part(wanted, len))).await {
+                Ok(Some(part)) => part,
+                Ok(None) => return Ok(StoredLabel::Missing),
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    return Ok(StoredLabel::Unusable(damaged(error)));
+                }
+                Err(error) => return Err(error),
+            };
+            match form.read_label(&part, len) {
+                Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
+                Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
+                Ok(Read::More(_)) => break,
+                Err(why) => return Ok(StoredLabel::Unusable(why)),
+            }
+        }
+        Ok(StoredLabel::Unusable(damaged("it is truncated")))
     }
 
     /// Replaces a damaged head by the empty one that it counts as.

@@ -76,6 +76,12 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// `false` on a conflict.
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool>;
 
+    /// Rewrites each copy of the backend's marker that is missing or damaged. Returns whether there
+    /// was one.
+    async fn repair_marker(&self) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Reports the total size of all packs, so that the backend can include it in its usage.
     fn hold(&self, bytes: u64);
 

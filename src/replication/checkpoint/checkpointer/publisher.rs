@@ -16,12 +16,13 @@ use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::checkpoint::transfer::{
-    Source, is_full, relist, unless_deletion_is_refused, upload, upload_missing,
+    Source, is_full, relist, repair_marker, unless_deletion_is_refused, upload, upload_missing,
     upload_second_copies,
 };
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
-    BackendNote, Conflict, Head, Heads, Relation, Version, manifest_names, manifest_prefix,
+    BackendNote, Conflict, Head, Heads, Relation, Version, is_second_name, manifest_name,
+    manifest_names, manifest_prefix, second_name,
 };
 use crate::replication::journal::segments::{self, Segment};
 use crate::replication::machine::BackendAccess;
@@ -44,6 +45,8 @@ pub(super) struct Publisher<'c> {
     id: &'c BackendId,
     /// The backend's heads, as last read or written.
     heads: Heads,
+    /// The names of manifests, as they were listed before the present publication.
+    listed: Vec<(String, Cid)>,
     reconciled_at: Option<Instant>,
     polled_at: Instant,
     published_at: Option<Instant>,
@@ -57,6 +60,7 @@ impl<'c> Publisher<'c> {
             checkpointer,
             id,
             heads: Heads::default(),
+            listed: Vec::new(),
             reconciled_at: None,
             polled_at: Instant::now(),
             published_at: None,
@@ -249,14 +253,15 @@ impl<'c> Publisher<'c> {
     /// Returns whether the claim is still held and the newest name is the one this session expects.
     fn check_with_head(&mut self, source: &Source<'_>) -> Result<bool> {
         let volume = &self.checkpointer.options.volume;
-        let (claims, names) =
+        let (claims, listed) =
             source.names_of_both(&claim_prefix(volume), &manifest_prefix(volume))?;
-        let names = manifest_names(volume, &names);
+        let names = manifest_names(volume, &listed);
         if names.last() != self.heads.names.last() {
             self.checkpointer.request_reconcile(self.id);
             return Ok(false);
         }
         self.heads.names = names;
+        self.listed = listed;
         Ok(self.still_holds(&Claims::parse(volume, claims)))
     }
 
@@ -507,17 +512,25 @@ impl<'c> Publisher<'c> {
         source.call(backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
         failpoint::reach("checkpoint.upload.manifest");
         self.add_second_copies(source, &head, have)?;
-        if !is_there {
+
+        let name = self.name(manifest.sequence);
+        if !self.is_listed(&name, &head.cid) {
             if start.elapsed() >= SLOW_UPLOAD && !self.check_with_head(source)? {
                 return Ok(());
             }
-            source.call(backend.put_name(&self.name(manifest.sequence), &head.cid))?;
+            source.call(backend.put_name(&name, &head.cid))?;
             failpoint::reach("checkpoint.upload.named");
             // A later owner reads this name unless it has claimed the backend by now.
             ownership.verify(id, source)?;
             self.heads.names.retain(|(sequence, _)| *sequence != manifest.sequence);
             self.heads.names.push((manifest.sequence, head.cid));
         }
+        // Only a writer that has just confirmed its claim gets here, so two never disagree.
+        let second = second_name(&manifest.volume, manifest.sequence, &head.cid);
+        if backend.second_copies().is_some() && !self.is_listed(&second, &head.cid) {
+            source.call(backend.put_name(&second, &head.cid))?;
+        }
+
         self.heads.newest = Some(head);
         self.published_at = Some(Instant::now());
         self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
@@ -526,7 +539,7 @@ impl<'c> Publisher<'c> {
         if self.uses_reserve || checkpointer.peer(id).reserve == ReserveUse::Insufficient {
             self.end_use_of_reserve();
         }
-        let trimmed = self.trim(source, &manifest);
+        let trimmed = self.trim(source, &manifest, &second);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {
             checkpointer.registry.upkeep.note(id, Topic::Trimming, &trimmed);
@@ -534,7 +547,12 @@ impl<'c> Publisher<'c> {
         unless_deletion_is_refused(trimmed)
     }
 
-    /// Stores the files after checkpoint `have` and the manifest again, if there is room.
+    fn is_listed(&self, name: &str, manifest: &Cid) -> bool {
+        self.listed.iter().any(|(listed, id)| listed == name && id == manifest)
+    }
+
+    /// Stores the files after checkpoint `have` and the manifest again, if there is room. A whole
+    /// checkpoint includes the marker.
     fn add_second_copies(&self, source: &Source<'_>, head: &Head, have: u64) -> Result<()> {
         if self.uses_reserve {
             return Ok(());
@@ -543,6 +561,10 @@ impl<'c> Publisher<'c> {
         let files = head.manifest.files().filter(|file| file.sequence > have);
         let paths: Vec<_> = files.map(|file| dir.join(Manifest::local_name(file))).collect();
         let manifest = Block { cid: head.cid, data: head.bytes.clone() };
+        if have == 0 {
+            repair_marker(source)?;
+        }
+
         match upload_second_copies(source, &paths, manifest) {
             // The next read-back adds what is missing.
             Err(error) if is_missing(&error) || is_full(&error) => {
@@ -553,8 +575,15 @@ impl<'c> Publisher<'c> {
         }
     }
 
-    /// Removes old manifest names, and conflicts that `published` has resolved or superseded.
-    fn trim(&mut self, source: &Source<'_>, published: &Manifest) -> Result<()> {
+    /// Removes old manifest names, and conflicts that `published` has resolved or superseded. Of the
+    /// second names, only `second` stays.
+    fn trim(&mut self, source: &Source<'_>, published: &Manifest, second: &str) -> Result<()> {
+        for (name, _) in &self.listed {
+            if name != second && is_second_name(&published.volume, name) {
+                source.call(source.backend.delete_name(name))?;
+            }
+        }
+
         let batch = if charges_per_write(source) { PAID_DELETIONS } else { 1 };
         while self.heads.names.len() >= KEPT_NAMES + batch {
             let old: Vec<(u64, Cid)> = self.heads.names.drain(..batch).collect();
@@ -579,7 +608,7 @@ impl<'c> Publisher<'c> {
     }
 
     fn name(&self, sequence: u64) -> String {
-        format!("{}{sequence:020}", manifest_prefix(&self.checkpointer.options.volume))
+        manifest_name(&self.checkpointer.options.volume, sequence)
     }
 }
 

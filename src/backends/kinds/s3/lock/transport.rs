@@ -19,7 +19,7 @@ use crate::backends::kinds::object::error::element;
 use crate::backends::kinds::object::transport::Transport;
 use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
 use crate::backends::kinds::s3::credentials::Credentials;
-use crate::backends::marker::MARKER;
+use crate::backends::marker::{MARKER, SECOND_MARKER};
 use crate::runtime::progress::unless_stalled;
 
 const REQUEST_DEADLINE: Duration = Duration::from_mins(2);
@@ -149,7 +149,9 @@ impl HttpTransport for LockingTransport {
             }
             // Only the last folder counts, because the prefix may have one of that name.
             let folder = parts.uri.path().rsplit_once('/').map_or("", |(folder, _)| folder);
-            let is_scratch = folder.ends_with("/tmp") && !parts.uri.path().ends_with(MARKER);
+            let is_marker =
+                [MARKER, SECOND_MARKER].iter().any(|name| parts.uri.path().ends_with(name));
+            let is_scratch = folder.ends_with("/tmp") && !is_marker;
             if parts.uri.query().is_none() && !is_scratch {
                 parts
                     .headers

@@ -1,6 +1,6 @@
-//! What keeps damage in a pack store local: reading around it, and second copies.
+//! Keeps damage in a pack store local: reads around it, stores second copies, and rewrites the packs
+//! whose structure it has hit.
 
-mod salvage;
+pub(super) mod salvage;
 mod second_copies;
-
-pub(super) use self::salvage::rows_by_index;
+mod structure;

@@ -1,11 +1,13 @@
 //! Finds the intact blocks of a pack that has unreadable sectors or has lost its label.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::backend::PackBackend;
 use crate::backends::layout::pack::car::scan_sections;
 use crate::backends::layout::pack::label::{BLOCKS_MAX, Row, lost};
+use crate::backends::layout::pack::store::PackStore;
 use crate::content::car::{V2_DATA_OFFSET, read_index};
 use crate::runtime::progress;
 
@@ -18,39 +20,37 @@ const INDEX_START: [u8; 2] = [0x81, 0x08];
 /// More than the largest index, whose rows have a digest of at most 64 bytes and an offset.
 const INDEX_BYTES_MAX: usize = BLOCKS_MAX * 80;
 
-impl PackBackend {
-    /// Reads a pack of `len` bytes, with zeros in place of unreadable sectors. Returns `None` if it
-    /// does not exist.
-    pub(in crate::backends::layout::pack) async fn read_around_damage(
-        &self,
-        name: &str,
-        len: u64,
-    ) -> Result<Option<Bytes>> {
-        let mut whole = Vec::new();
-        let mut failed_reads = 0;
-        let mut ends = vec![len];
-        while let Some(end) = ends.pop() {
-            let start = whole.len() as u64;
-            match self.pack_store.read(name, Some(start..end)).await {
-                Ok(Some(bytes)) if start == 0 && end == len => return Ok(Some(bytes)),
-                Ok(Some(bytes)) => whole.extend_from_slice(&bytes),
-                Ok(None) => return Ok(None),
-                Err(error) if error.kind == ErrorKind::Corrupt => {
-                    failed_reads += 1;
-                    let middle = start + ((end - start) / 2).next_multiple_of(SECTOR_BYTES);
-                    if end - start > SECTOR_BYTES && failed_reads < FAILED_READS_MAX {
-                        ends.extend([end, middle]);
-                        continue;
-                    }
-                    tracing::warn!(%error, pack = name, start, end, "skipping unreadable bytes");
+/// Reads a range that is within a pack, with zeros in place of unreadable sectors. Returns `None` if
+/// the pack does not exist.
+pub(in crate::backends::layout::pack) async fn read_around_damage(
+    store: &dyn PackStore,
+    name: &str,
+    range: Range<u64>,
+) -> Result<Option<Bytes>> {
+    let mut whole = Vec::new();
+    let mut failed_reads = 0;
+    let mut ends = vec![range.end];
+    while let Some(end) = ends.pop() {
+        let start = range.start + whole.len() as u64;
+        match store.read(name, Some(start..end)).await {
+            Ok(Some(bytes)) if range == (start..end) => return Ok(Some(bytes)),
+            Ok(Some(bytes)) => whole.extend_from_slice(&bytes),
+            Ok(None) => return Ok(None),
+            Err(error) if error.kind == ErrorKind::Corrupt => {
+                failed_reads += 1;
+                let middle = start + ((end - start) / 2).next_multiple_of(SECTOR_BYTES);
+                if end - start > SECTOR_BYTES && failed_reads < FAILED_READS_MAX {
+                    ends.extend([end, middle]);
+                    continue;
                 }
-                Err(error) => return Err(error),
+                tracing::warn!(%error, pack = name, start, end, "skipping unreadable bytes");
             }
-            whole.resize(end as usize, 0);
-            progress::report();
+            Err(error) => return Err(error),
         }
-        Ok(Some(whole.into()))
+        whole.resize((end - range.start) as usize, 0);
+        progress::report();
     }
+    Ok(Some(whole.into()))
 }
 
 /// Returns a row for each section that the index at the end of a CAR names, and where that index

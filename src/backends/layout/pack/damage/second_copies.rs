@@ -12,7 +12,7 @@ use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, local};
 use crate::backends::layout::pack::head::Positions;
 use crate::backends::layout::pack::index::{BlockLocation, Index};
 use crate::backends::layout::pack::name::{as_second, is_second};
-use crate::backends::layout::second_copies::{Copies, SecondCopies};
+use crate::backends::layout::second_copies::{Copies, ScrubStep, SecondCopies};
 use crate::types::{Block, Cid};
 
 /// A copy counts as damaged after this many bad reads, since one may fail in transit.
@@ -54,9 +54,12 @@ where
 
 impl PackBackend {
     /// A backend that charges for each write is left to its provider's own redundancy.
+    pub(in crate::backends::layout::pack) fn has_free_writes(&self) -> bool {
+        kind_named(self.kind).is_none_or(|kind| kind.fees.is_none())
+    }
+
     fn keeps_twice(&self, cid: &Cid) -> bool {
-        let has_fees = kind_named(self.kind).is_some_and(|kind| kind.fees.is_some());
-        self.limits.block.is_some() && !has_fees && Index::takes(cid)
+        self.limits.block.is_some() && Index::takes(cid)
     }
 
     async fn inspect(&self, cid: &Cid) -> Result<Inspection> {
@@ -157,5 +160,13 @@ impl SecondCopies for PackBackend {
             false => self.put_unpacked(blocks).await?,
         }
         self.give_up(&found.damaged_in_packs).await
+    }
+
+    async fn repair_marker(&self) -> Result<bool> {
+        self.pack_store.repair_marker().await
+    }
+
+    async fn scrub_packs(&self, after: &str) -> Result<ScrubStep> {
+        self.scrub_step(after).await
     }
 }

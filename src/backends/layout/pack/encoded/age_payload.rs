@@ -26,8 +26,11 @@ pub(super) const CHUNK: u64 = 64 << 10;
 const TAG_BYTES: usize = 16;
 pub(super) const STORED_CHUNK: u64 = CHUNK + TAG_BYTES as u64;
 const NONCE_BYTES: usize = 16;
-/// Covers a header with a post-quantum recipient, and the first chunk.
-pub(super) const PREFIX_BYTES: u64 = (4 << 10) + STORED_CHUNK;
+/// More than a header with a post-quantum recipient.
+const HEADER_BYTES: usize = 4 << 10;
+/// Covers the header and the first chunk.
+pub(super) const PREFIX_BYTES: u64 = HEADER_BYTES as u64 + STORED_CHUNK;
+const FIRST_LINE: &[u8] = b"age-encryption.org/v1\n";
 
 /// Passes calls on to a recipient or to identities, and records the file key.
 struct KeyRecorder<'k, K: ?Sized> {
@@ -141,10 +144,44 @@ impl NewFile {
         out: &mut Vec<u8>,
         fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
+        self.write_with(out, |_, out| fill(out))
+    }
+
+    /// Returns the length of the file up to its first chunk.
+    pub(super) fn header_len(&self) -> usize {
+        self.start.len()
+    }
+
+    /// Sets the last [`Self::header_len`] bytes of the whole `plaintext` so that they encrypt to the
+    /// header. The file then has a copy of it that needs no key, and is still an ordinary age file.
+    ///
+    /// The header is public, and that part of the key stream encrypts nothing else.
+    pub(super) fn copy_header_into(&self, plaintext: &mut [u8]) -> io::Result<()> {
+        let number = plaintext.len().saturating_sub(1) / CHUNK as usize;
+        let last_chunk = &mut plaintext[number * CHUNK as usize..];
+        let at = last_chunk.len().checked_sub(self.start.len());
+        let at = at.ok_or_else(|| io::Error::other("the header exceeds the last chunk"))?;
+
+        // Applying the key stream twice restores the header. A second tag for the same nonce would
+        // allow forgeries, so this one must never be stored.
+        let mut scratch = vec![0; at];
+        scratch.extend_from_slice(&self.start);
+        let _unused_tag = self.cipher.seal(number as u64, true, &mut scratch)?;
+        last_chunk[at..].copy_from_slice(&scratch[at..]);
+        Ok(())
+    }
+
+    /// Like [`Self::write`], for a plaintext that depends on the header.
+    pub(super) fn write_with(
+        self,
+        out: &mut Vec<u8>,
+        fill: impl FnOnce(&Self, &mut Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
         const PLAIN: usize = CHUNK as usize;
-        let cipher = self.write_header(out)?;
+        out.extend_from_slice(&self.start);
         let start = out.len();
-        fill(out)?;
+        fill(&self, out)?;
+
         let len = out.len() - start;
         let chunks = len.div_ceil(PLAIN).max(1);
         out.resize(out.len() + chunks * TAG_BYTES, 0);
@@ -155,7 +192,7 @@ impl NewFile {
                 (number * PLAIN..len.min((number + 1) * PLAIN), number * (PLAIN + TAG_BYTES));
             payload.copy_within(from.clone(), to);
             let (chunk, rest) = payload[to..].split_at_mut(from.len());
-            let tag = cipher.seal(number as u64, number + 1 == chunks, chunk)?;
+            let tag = self.cipher.seal(number as u64, number + 1 == chunks, chunk)?;
             rest[..TAG_BYTES].copy_from_slice(tag.as_ref());
         }
         Ok(())
@@ -175,6 +212,28 @@ impl Payload {
         let (cipher, start) = ChunkCipher::of_header(prefix, identities)
             .map_err(|error| damaged(format!("its header cannot be decrypted: {error}")))?;
         Ok(Self { cipher, stored: start..len })
+    }
+
+    /// Opens a file of `len` bytes from the copy of the header in its `suffix`. Also returns the
+    /// plaintext of the whole chunks in `suffix`.
+    pub(super) fn open_from_end(
+        suffix: &[u8],
+        len: u64,
+        identities: &[Identity],
+    ) -> Result<(Self, Bytes)> {
+        let mut starts = suffix.len().saturating_sub(HEADER_BYTES + TAG_BYTES)..suffix.len();
+        let at = starts.rfind(|at| suffix[*at..].starts_with(FIRST_LINE));
+        let at = at.ok_or_else(|| damaged("its header has no copy"))?;
+        let payload = Self::open(&suffix[at..], len, identities)?;
+
+        // The first chunk lies beside the header, and may share its damage.
+        let suffix_start = len.saturating_sub(suffix.len() as u64);
+        let first = suffix_start.saturating_sub(payload.stored.start).div_ceil(STORED_CHUNK);
+        let has_several = len > payload.stored.start + STORED_CHUNK;
+        let range = first.max(has_several.into()) * CHUNK..len;
+        let skipped = (payload.stored_range(&range).start - suffix_start) as usize;
+        let plaintext = payload.decrypt(&range, &suffix[skipped..])?;
+        Ok((payload, plaintext))
     }
 
     /// Returns the stored range of the chunks that hold `range`, cut at the end of the file.

@@ -10,11 +10,12 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::age_payload::{CHUNK, Identity, PREFIX_BYTES, Payload};
+use super::age_payload::{CHUNK, Identity, PREFIX_BYTES, Payload, STORED_CHUNK};
 use super::encoding::Encoding;
-use super::frames::{self, Frame};
+use super::frames::{Frame, Table};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::car;
+use crate::backends::layout::pack::damage::salvage::read_around_damage;
 use crate::backends::layout::pack::label::{Label, Read, lost};
 use crate::backends::layout::pack::name::key_of;
 use crate::backends::layout::pack::store::PackStore;
@@ -25,25 +26,37 @@ use crate::types::error::{Result, damaged};
 const CACHED_TABLES: usize = 512;
 /// How long a table is reused. Verification must notice a damaged header.
 const TABLE_TTL: Duration = Duration::from_secs(10);
+/// Covers the chunks with the copies of the header and the table.
+const SUFFIX_BYTES: u64 = 2 * STORED_CHUNK;
 
 /// The frame table of a pack, and its payload key if it is encrypted.
 struct OpenPack {
     frames: Vec<Frame>,
+    /// The pack can also be opened from its end.
+    has_copy: bool,
     payload: Option<Payload>,
     len: u64,
 }
 
 impl OpenPack {
-    fn new(prefix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self> {
+    fn from_start(prefix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self> {
         let payload = keys.map(|keys| Payload::open(prefix, len, keys)).transpose()?;
-        let frames = match &payload {
+        let Table { frames, has_copy } = match &payload {
             Some(payload) => {
                 let chunk = part(prefix, &payload.stored_range(&(0..CHUNK)));
-                frames::parse_table(&payload.decrypt(&(0..CHUNK), chunk)?)
+                Table::parse(&payload.decrypt(&(0..CHUNK), chunk)?)
             }
-            None => frames::parse_table(prefix),
+            None => Table::parse(prefix),
         }?;
-        Ok(Self { frames, payload, len })
+        Ok(Self { frames, has_copy, payload, len })
+    }
+
+    /// Uses the copies of the header and the table in the pack's `suffix`.
+    fn from_end(suffix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self> {
+        let opened = keys.map(|keys| Payload::open_from_end(suffix, len, keys)).transpose()?;
+        let (payload, plaintext) = opened.unzip();
+        let Table { frames, has_copy } = Table::find_copy(plaintext.as_deref().unwrap_or(suffix))?;
+        Ok(Self { frames, has_copy, payload, len })
     }
 
     /// Returns the numbers of the frames that overlap a range of the CAR.
@@ -168,12 +181,49 @@ impl EncodedPack<'_> {
         self.store.read(self.name, Some(range)).await
     }
 
-    async fn open(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
-        let keys = key_of(self.name).map(|key| {
+    /// Reads a range, with zeros in place of unreadable sectors.
+    async fn fetch_readable(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        if range.is_empty() {
+            return Err(self.corrupt("it is truncated"));
+        }
+        read_around_damage(self.store, self.name, range).await
+    }
+
+    async fn prefix(&self) -> Result<Option<Bytes>, BackendError> {
+        self.fetch_readable(0..self.len.min(PREFIX_BYTES)).await
+    }
+
+    fn keys(&self) -> Option<Vec<Identity>> {
+        key_of(self.name).map(|key| {
             self.encoding.encryption.as_ref().map(|keys| keys.identities(key)).unwrap_or_default()
-        });
-        let (prefix, len) = (prefix.clone(), self.len);
-        self.run(move || OpenPack::new(&prefix, len, keys.as_deref()).map(Arc::new)).await
+        })
+    }
+
+    async fn open_from_start(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
+        let keys = self.keys();
+        let prefix = prefix.clone();
+        let len = self.len;
+        self.run(move || OpenPack::from_start(&prefix, len, keys.as_deref()).map(Arc::new)).await
+    }
+
+    async fn open_from_end(&self) -> Result<Arc<OpenPack>, BackendError> {
+        let keys = self.keys();
+        let len = self.len;
+        let suffix = self.fetch_readable(len.saturating_sub(SUFFIX_BYTES)..len).await?;
+        let suffix = suffix.unwrap_or_default();
+        self.run(move || OpenPack::from_end(&suffix, len, keys.as_deref()).map(Arc::new)).await
+    }
+
+    /// Opens the pack from its `prefix`, or from its end if that is damaged.
+    async fn open(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
+        let damage = match self.open_from_start(prefix).await {
+            Err(error) if error.kind == ErrorKind::Corrupt => error,
+            opened => return opened,
+        };
+        match self.open_from_end().await {
+            Err(error) if error.kind == ErrorKind::Corrupt => Err(damage),
+            opened => opened,
+        }
     }
 
     async fn cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
@@ -185,7 +235,7 @@ impl EncodedPack<'_> {
             new
         });
         let read = || async {
-            match self.fetch(0..self.len.min(PREFIX_BYTES)).await? {
+            match self.prefix().await? {
                 Some(prefix) => self.open(&prefix).await.map(Some),
                 None => Ok(None),
             }
@@ -210,33 +260,55 @@ impl EncodedPack<'_> {
 
     /// Reads the whole CAR and its label. Blocks in damaged frames fail their hash check.
     pub async fn read_whole(&self, backend: Uuid) -> Result<Option<(Bytes, Label)>, BackendError> {
-        let Some(stored) = self.fetch(0..self.len).await? else { return Ok(None) };
+        let Some(stored) = self.fetch_readable(0..self.len).await? else { return Ok(None) };
         let pack = self.open(&stored).await?;
         self.run(move || Ok(Some(pack.salvage(backend, &stored)))).await
     }
 
-    /// Reads the label, without the blocks that a truncation has removed.
-    pub async fn label(&self, backend: Uuid) -> Result<Option<Label>, BackendError> {
-        let Some(prefix) = self.fetch(0..self.len.min(PREFIX_BYTES)).await? else {
-            return Ok(None);
-        };
-        let pack = self.open(&prefix).await?;
+    /// Reads the label from the first frame, which may be within `prefix`.
+    async fn stored_label(
+        &self,
+        pack: Arc<OpenPack>,
+        prefix: &Bytes,
+    ) -> Result<Option<Label>, BackendError> {
         let range = pack.stored_range(&(0..1));
         let stored = if range.end <= prefix.len() as u64 {
-            Some(prefix.slice_ref(part(&prefix, &range)))
+            Some(prefix.slice_ref(part(prefix, &range)))
         } else {
             self.fetch(range).await?
         };
         let Some(stored) = stored else { return Ok(None) };
+
+        match self.run(move || car::read_label(&pack.decode(&(0..1), &stored)?)).await? {
+            Read::Whole(label) => Ok(Some(label)),
+            Read::More(_) => Err(self.corrupt("its label is truncated")),
+        }
+    }
+
+    /// Fails with `Corrupt` unless the label, and each copy of the header and the table, is intact.
+    pub async fn verify_structure(&self) -> Result<(), BackendError> {
+        let Some(prefix) = self.prefix().await? else { return Ok(()) };
+        let pack = self.open_from_start(&prefix).await?;
+        if pack.has_copy {
+            self.open_from_end().await?;
+        }
+        self.stored_label(pack, &prefix).await.map(drop)
+    }
+
+    /// Reads the label, without the blocks that a truncation has removed.
+    pub async fn label(&self, backend: Uuid) -> Result<Option<Label>, BackendError> {
+        let Some(prefix) = self.prefix().await? else { return Ok(None) };
+        let pack = self.open(&prefix).await?;
         let starts_in_file = |number: &usize| !pack.stored_range(&(*number..number + 1)).is_empty();
         let stored_frames = (0..pack.frames.len()).take_while(starts_in_file).count();
         let end = pack.spans(&(0..stored_frames)).0.end;
-        let read = self.run(move || car::read_label(&pack.decode(&(0..1), &stored)?)).await;
-        let label = if let Ok(Read::Whole(label)) = read {
-            Some(label)
-        } else {
-            tracing::warn!(pack = self.name, "cannot read the pack label; scanning its frames");
-            self.read_whole(backend).await?.map(|(_, label)| label)
+
+        let label = match self.stored_label(pack, &prefix).await {
+            Err(error) if error.kind == ErrorKind::Corrupt => {
+                tracing::warn!(pack = self.name, "cannot read the pack label; scanning its frames");
+                self.read_whole(backend).await?.map(|(_, label)| label)
+            }
+            label => label?,
         };
         Ok(label.map(|mut label| {
             label.rows.retain(|row| row.offset + u64::from(row.len) <= end);

@@ -1,5 +1,6 @@
 //! How new packs are compressed and encrypted.
 
+use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -63,21 +64,36 @@ impl Encoding {
         let outline = car::outline(backend, (Uuid::new_v4(), at.seconds), &contents.rows)?;
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
-        let mut bytes = Buffer::aligned(len + len / 32 + 3 * PADDING_STEP);
-        let encode = |out: &mut Vec<u8>| frames::encode(&outline, contents, self.compress, out);
-        let encode_padded = |out: &mut Vec<u8>| {
-            let start = out.len();
-            encode(out).map(|()| frames::pad(out, start, PADDING_STEP))
-        };
+        let mut bytes = Buffer::aligned(len + len / 32 + 4 * PADDING_STEP);
         let key = self.encryption.as_ref().map(|encryption| encryption.recipient());
         let written = match &key {
-            Some((_, recipient)) => {
-                NewFile::new(recipient).and_then(|file| file.write(&mut bytes, encode_padded))
-            }
-            None => encode(&mut bytes),
+            Some((_, recipient)) => self.encrypt(&outline, contents, recipient, &mut bytes),
+            None => frames::encode(&outline, contents, self.compress, &mut bytes)
+                .map(|table_copy| bytes.extend(table_copy.unwrap_or_default())),
         };
         written.map_err(damaged)?;
         let name = encoded_name(at, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
         Ok((name, Sealed { bytes: bytes.freeze(), label: outline.label }))
+    }
+
+    /// Appends the age file of a pack to `out`.
+    fn encrypt(
+        &self,
+        outline: &car::Outline,
+        contents: &Contents<'_>,
+        recipient: &Recipient,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        NewFile::new(recipient)?.write_with(out, |file, out| {
+            let start = out.len();
+            let Some(mut trailer) = frames::encode(outline, contents, self.compress, out)? else {
+                frames::pad(out, start, PADDING_STEP);
+                return Ok(());
+            };
+
+            frames::append_zeros(&mut trailer, file.header_len());
+            frames::pad_before(out, start, PADDING_STEP, &trailer);
+            file.copy_header_into(&mut out[start..])
+        })
     }
 }

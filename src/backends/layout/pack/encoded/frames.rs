@@ -1,11 +1,13 @@
 //! Splits a CAR pack into zstd frames that can be read separately.
 //!
-//! The frame table and the padding are skippable frames, so `zstd -d` yields the CAR.
+//! The frame table, its checksum, its copy and the padding are skippable frames, so `zstd -d` yields
+//! the CAR.
 
 use std::io;
 use std::ops::Range;
 
 use bytes::Buf;
+use xxhash_rust::xxh3::xxh3_64;
 use zstd::bulk::Compressor;
 
 use crate::backends::layout::pack::car::Outline;
@@ -17,13 +19,17 @@ use crate::types::error::{Result, damaged};
 
 const FRAME_MAGIC: u32 = 0xFD2F_B528;
 const TABLE_MAGIC: u32 = 0x184D_2A5C;
+const CHECKSUM_MAGIC: u32 = 0x184D_2A5D;
+const CHECKSUM_FRAME_BYTES: usize = SKIPPABLE_HEADER + 8;
 const PADDING_MAGIC: u32 = 0x184D_2A50;
 const SKIPPABLE_HEADER: usize = 8;
 const TABLE_TITLE: &[u8; 8] = b"CAIRNFT1";
 const ROW_BYTES: usize = 12;
 
-/// Small blocks share a frame up to this size. A larger block has its own.
-const FRAME_BYTES: u64 = 256 << 10;
+/// Small blocks share a frame up to this size. A larger block has its own. Damage costs whole frames.
+const FRAME_BYTES: u64 = 128 << 10;
+/// A smaller CAR gets no copy of its table, because damage to a single frame costs as much.
+const COPIED_FROM_BYTES: u64 = 64 << 10;
 /// Limits on what a table may declare. The largest frame holds one block, or the label.
 const MAX_FRAME_BYTES: u64 = 4 << 20;
 const MAX_CONTENT_BYTES: u64 = 256 << 20;
@@ -107,13 +113,30 @@ fn may_shrink(compressor: &mut Compressor<'_>, data: &[u8]) -> io::Result<bool> 
 /// The lengths are those of Padmé with one more bit of precision, which bounds the overhead of a
 /// large pack at 1.6 %.
 pub(crate) fn pad(out: &mut Vec<u8>, start: usize, step: usize) {
-    let least = out.len() - start + SKIPPABLE_HEADER;
+    pad_before(out, start, step, &[]);
+}
+
+/// Like [`pad`], for a stream that ends with the frames in `trailer`.
+pub(super) fn pad_before(out: &mut Vec<u8>, start: usize, step: usize, trailer: &[u8]) {
+    let least = out.len() - start + SKIPPABLE_HEADER + trailer.len();
     let exponent = least.ilog2();
     let padded =
         least.next_multiple_of(step.max(1 << exponent.saturating_sub(exponent.ilog2() + 2)));
+    append_zeros(out, padded - least);
+    out.extend_from_slice(trailer);
+}
+
+/// Appends a skippable frame with `len` zeros.
+pub(super) fn append_zeros(out: &mut Vec<u8>, len: usize) {
     out.extend(PADDING_MAGIC.to_le_bytes());
-    out.extend(((padded - least) as u32).to_le_bytes());
-    out.resize(start + padded, 0);
+    out.extend((len as u32).to_le_bytes());
+    out.resize(out.len() + len, 0);
+}
+
+fn checksum_frame(table: &[u8]) -> Vec<u8> {
+    let checksum = xxh3_64(table).to_le_bytes();
+    let len = checksum.len() as u32;
+    [&CHECKSUM_MAGIC.to_le_bytes()[..], &len.to_le_bytes(), &checksum].concat()
 }
 
 /// Groups the rows of a pack into frames.
@@ -133,28 +156,37 @@ fn groups(rows: &[(Cid, u32)]) -> Vec<Range<usize>> {
     groups
 }
 
-/// Appends the frame table of a CAR pack to `out`, and then its frames.
+/// Appends the frame table of a CAR pack to `out`, and then its frames. Returns the copy of the table
+/// that belongs at the end of the stream, if the pack gets one.
 pub(super) fn encode(
     outline: &Outline,
     contents: &Contents<'_>,
     compress: bool,
     out: &mut Vec<u8>,
-) -> io::Result<()> {
+) -> io::Result<Option<Vec<u8>>> {
+    let has_copy = outline.label.end > COPIED_FROM_BYTES;
     let groups = groups(&contents.rows);
     let mut writer = FrameWriter::new(compress)?;
     let rows = (groups.len() + 2) * ROW_BYTES;
+
+    let table_start = out.len();
     out.extend(TABLE_MAGIC.to_le_bytes());
     out.extend(((TABLE_TITLE.len() + rows) as u32).to_le_bytes());
     out.extend(TABLE_TITLE);
     let mut row = out.len();
-    out.resize(row + rows, 0);
+    let table_end = row + rows;
+    let checksum_end = table_end + if has_copy { CHECKSUM_FRAME_BYTES } else { 0 };
+    out.resize(checksum_end, 0);
+
+    // The checksum counts as a part of the first frame, where a reader that does not know it skips it.
+    let mut start = table_end;
     let mut append = |content: &[u8], blocks: usize| -> io::Result<()> {
-        let start = out.len();
         writer.append(content, out)?;
         let fields =
             [out.len() - start, content.len(), blocks].map(|field| (field as u32).to_le_bytes());
         out[row..row + ROW_BYTES].copy_from_slice(fields.as_flattened());
         row += ROW_BYTES;
+        start = out.len();
         Ok(())
     };
     append(&outline.start, 0)?;
@@ -168,11 +200,46 @@ pub(super) fn encode(
         }
         append(&sections, group.len())?;
     }
-    append(&outline.index, 0)
+    append(&outline.index, 0)?;
+    if !has_copy {
+        return Ok(None);
+    }
+
+    let checksum = checksum_frame(&out[table_start..table_end]);
+    out[table_end..checksum_end].copy_from_slice(&checksum);
+    Ok(Some(out[table_start..checksum_end].to_vec()))
 }
 
-/// Parses the frame table at the start of a zstd stream. The result is not empty.
-pub(super) fn parse_table(mut start: &[u8]) -> Result<Vec<Frame>> {
+/// The frames of one pack.
+pub(super) struct Table {
+    /// Never empty.
+    pub frames: Vec<Frame>,
+    /// It has a checksum, and is repeated at the end of the stream.
+    pub has_copy: bool,
+}
+
+impl Table {
+    /// Parses the table at the start of a zstd stream.
+    pub fn parse(start: &[u8]) -> Result<Self> {
+        let frames = parse_rows(start)?;
+        let (table, rest) = start.split_at(frames[0].stream.start as usize);
+        let has_copy = rest.starts_with(&CHECKSUM_MAGIC.to_le_bytes());
+        if has_copy && !rest.starts_with(&checksum_frame(table)) {
+            return Err(damaged("its frame table fails its checksum"));
+        }
+        Ok(Self { frames, has_copy })
+    }
+
+    /// Finds the copy of the table in the `end` of a zstd stream.
+    pub fn find_copy(end: &[u8]) -> Result<Self> {
+        let magic = TABLE_MAGIC.to_le_bytes();
+        let starts = (0..end.len()).rev().filter(|at| end[*at..].starts_with(&magic));
+        let mut tables = starts.filter_map(|at| Self::parse(&end[at..]).ok());
+        tables.find(|table| table.has_copy).ok_or_else(|| damaged("its frame table has no copy"))
+    }
+}
+
+fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
     let invalid = || damaged("its frame table is invalid");
     if start.try_get_u32_le().ok() != Some(TABLE_MAGIC) {
         return Err(invalid());

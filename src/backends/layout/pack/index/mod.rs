@@ -416,6 +416,13 @@ impl Index {
             .collect()
     }
 
+    /// Returns up to `limit` packs that sort after `after` and are not retired, with their sizes.
+    pub fn live_packs_after(&self, after: &str, limit: usize) -> Vec<(String, u64)> {
+        let state = self.state.read();
+        let live = state.packs.after(after).filter(|pack| !state.retired.contains(&*pack.name));
+        live.take(limit).map(|pack| (pack.name.to_string(), pack.bytes)).collect()
+    }
+
     /// Returns each indexed pack with its size.
     pub fn packs(&self) -> Vec<(String, u64)> {
         self.state.read().packs.iter().map(|pack| (pack.name.to_string(), pack.bytes)).collect()

@@ -83,3 +83,28 @@ async fn compaction_keeps_the_two_copies_apart() {
     }
     assert_eq!(used.len(), 2, "{used:?}");
 }
+
+#[tokio::test]
+async fn scrub_rewrites_a_pack_whose_label_or_index_is_damaged() {
+    for hits_label in [true, false] {
+        let fixture = Fixture::new();
+        let (_, backend) = fixture.open();
+        let blocks: Vec<Block> = (0..20).map(|n| block(n, 100)).collect();
+        backend.put_many(&blocks).await.unwrap();
+        assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 0);
+
+        let pack = packs(&fixture).remove(0);
+        let mut bytes = fixture.objects.lock().all[&pack].to_vec();
+        let at = if hits_label { 300 } else { bytes.len() - 1 };
+        bytes[at] ^= 1;
+        fixture.objects.lock().all.insert(pack.clone(), bytes.into());
+        assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 1);
+        assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 0);
+
+        fixture.objects.lock().all.remove(&pack);
+        let (_, elsewhere) = fixture.open();
+        for block in &blocks {
+            assert_eq!(elsewhere.get(&block.cid, None).await.unwrap(), block.data);
+        }
+    }
+}

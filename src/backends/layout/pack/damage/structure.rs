@@ -1,0 +1,89 @@
+//! Verifies the parts of a pack that all of its blocks depend on, and rewrites the pack if one is
+//! damaged.
+//!
+//! The scrub of a file finds its blocks through the local index. Only a recovery reads the labels, so
+//! nothing else would notice their damage while it can still be repaired.
+
+use std::collections::HashSet;
+
+use crate::backends::error::{ErrorKind, Result};
+use crate::backends::layout::pack::backend::PackBackend;
+use crate::backends::layout::pack::format::PackFormat;
+use crate::backends::layout::pack::label::{Label, Row};
+use crate::backends::layout::pack::name::is_encoded;
+use crate::backends::layout::pack::refresh::StoredLabel;
+use crate::backends::layout::second_copies::ScrubStep;
+use crate::content::car::{V2_DATA_OFFSET, read_index, section_len};
+use crate::runtime::progress;
+use crate::types::error::ErrorCode;
+
+const PACKS_PER_STEP: usize = 16;
+
+impl PackBackend {
+    /// Verifies the next packs whose names sort after `after`.
+    pub(super) async fn scrub_step(&self, after: &str) -> Result<ScrubStep> {
+        self.ready().await?;
+        let mut packs = self.index.live_packs_after(after, PACKS_PER_STEP);
+
+        let mut repaired = 0;
+        for (name, len) in &packs {
+            match self.verify_structure(name, *len).await {
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    tracing::warn!(%error, "rewriting a pack");
+                    // One that has also lost a live block stays until that block is repaired.
+                    let _alone = self.compacting.lock().await;
+                    let (retired, _) = self.repack(std::slice::from_ref(name)).await?;
+                    repaired += retired as u64;
+                }
+                verified => verified?,
+            }
+            progress::report();
+        }
+
+        let has_more = packs.len() == PACKS_PER_STEP;
+        let next = packs.pop().filter(|_| has_more).map(|(name, _)| name);
+        Ok(ScrubStep { repaired, next })
+    }
+
+    /// Fails with `Corrupt` for damage. A missing pack is left to the scrub of its files.
+    async fn verify_structure(&self, name: &str, len: u64) -> Result<()> {
+        if is_encoded(name) {
+            return self.encoded(name, len).verify_structure().await;
+        }
+
+        let label = match self.read_plain_label(name, len).await? {
+            StoredLabel::Intact(label) if PackFormat::of(name) == PackFormat::Car => label,
+            StoredLabel::Unusable(why) if why.code == ErrorCode::Damaged => {
+                return Err(self.corrupt(name, &why.to_string()));
+            }
+            _ => return Ok(()),
+        };
+        if label.end >= len {
+            return Err(self.corrupt(name, "it is truncated"));
+        }
+
+        match self.pack_store.read(name, Some(label.end..len)).await? {
+            Some(index) if !has_rows_of(&index, &label) => {
+                Err(self.corrupt(name, "its index does not match its label"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns whether the `index` at the end of a CAR could stand in for its label.
+fn has_rows_of(mut index: &[u8], label: &Label) -> bool {
+    let mut starts = HashSet::new();
+    let read = read_index(&mut index, &mut |row| {
+        starts.insert(row.offset.saturating_add(V2_DATA_OFFSET));
+        Ok(())
+    });
+
+    let start_of = |row: &Row| {
+        let len = u64::from(row.len);
+        row.offset + len - section_len(&row.cid, len)
+    };
+    read.is_ok()
+        && starts.iter().all(|start| *start < label.end)
+        && label.rows.iter().all(|row| starts.contains(&start_of(row)))
+}

@@ -1,0 +1,87 @@
+//! The names under which a backend lists the manifests of a volume.
+//!
+//! Each manifest has the name `manifest-<sequence>`. The journal before the newest one is trimmed, so
+//! losing that name would lose changes. It therefore has a *second name*, which ends with a checksum of
+//! its value: a flipped bit can leave a valid CID, and this tells which of two is right.
+
+use std::collections::BTreeMap;
+
+use crate::types::{Cid, VolumeId, cid, hex};
+
+/// Local checkpoint files have 12 digits for the sequence.
+const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;
+const DIGITS: usize = 20;
+const SECOND: &str = "-second-";
+const CHECK_BYTES: usize = 4;
+
+pub(crate) fn manifest_prefix(volume: &VolumeId) -> String {
+    format!("volumes/{volume}/manifest-")
+}
+
+pub(crate) fn manifest_name(volume: &VolumeId, sequence: u64) -> String {
+    format!("{}{sequence:0DIGITS$}", manifest_prefix(volume))
+}
+
+pub(crate) fn second_name(volume: &VolumeId, sequence: u64, manifest: &Cid) -> String {
+    let check = hex(&cid::sha256(&manifest.to_bytes())[..CHECK_BYTES]);
+    format!("{}{SECOND}{check}", manifest_name(volume, sequence))
+}
+
+/// Returns the sequence in a name, and the text after it.
+fn parse<'n>(prefix: &str, name: &'n str) -> Option<(u64, &'n str)> {
+    let (digits, rest) = name.strip_prefix(prefix)?.split_at_checked(DIGITS)?;
+    Some((digits.parse().ok().filter(|sequence| *sequence < SEQUENCE_LIMIT)?, rest))
+}
+
+pub(crate) fn is_second_name(volume: &VolumeId, name: &str) -> bool {
+    let check =
+        parse(&manifest_prefix(volume), name).and_then(|(_, rest)| rest.strip_prefix(SECOND));
+    check.is_some_and(|check| check.len() == 2 * CHECK_BYTES)
+}
+
+/// Returns the sequence and CID of each of a volume's manifests, oldest first. Ignores foreign
+/// files.
+pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<(u64, Cid)> {
+    let prefix = manifest_prefix(volume);
+    let mut manifests = BTreeMap::new();
+    let mut newest_second = None;
+    for (name, id) in names {
+        let Some((sequence, rest)) = parse(&prefix, name) else { continue };
+        if rest.is_empty() {
+            manifests.insert(sequence, *id);
+        } else if *name == second_name(volume, sequence, id) {
+            newest_second = newest_second.max(Some((sequence, *id)));
+        }
+    }
+
+    // An earlier release leaves a second name behind, and may have collected its manifest.
+    let highest = manifests.last_key_value().map_or(0, |(sequence, _)| *sequence);
+    manifests.extend(newest_second.filter(|(sequence, _)| *sequence >= highest));
+    manifests.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn either_name_finds_the_newest_manifest() {
+        let volume = VolumeId::random();
+        let [old, new, wrong] = [b"old", b"new", b"bad"].map(|text| cid::of_raw(text));
+        let first = |value| (manifest_name(&volume, 5), value);
+        let second = |value| (second_name(&volume, 5, &new), value);
+        let left_behind = (second_name(&volume, 1, &wrong), wrong);
+
+        for mut names in [
+            vec![first(new), second(new)],
+            vec![first(wrong), second(new)],
+            vec![first(cid::of_nothing()), second(new)],
+            vec![second(new)],
+            vec![first(new), second(wrong)],
+            vec![first(new), left_behind],
+        ] {
+            names.push((manifest_name(&volume, 4), old));
+            assert_eq!(manifest_names(&volume, &names), [(4, old), (5, new)], "{names:?}");
+        }
+    }
+}
