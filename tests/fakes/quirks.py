@@ -7,6 +7,8 @@ quirks, and each request is appended to DIRECTORY/requests.
 import http.client
 import random
 import re
+import socket
+import struct
 import sys
 import threading
 import time
@@ -20,6 +22,8 @@ LOCK = threading.Lock()
 last_write = {}
 # The objects written while the quirk `archive` was off. A later write makes one readable again.
 old_objects = set()
+# The signatures of the requests that an `each-` quirk has failed. A repetition has the same one.
+failed_requests = set()
 
 
 def with_directories(listing):
@@ -45,10 +49,13 @@ class Handler(BaseHTTPRequestHandler):
     def log_message(self, *_):
         pass
 
-    def reply(self, status, headers, body, origin="upstream"):
+    def record(self, status, origin):
         trash = self.headers["X-NC-Skip-Trashbin"]
         with LOCK:
             LOG.write(f"{self.command} {self.path} {status} {origin} trash={trash}\n")
+
+    def reply(self, status, headers, body, origin="upstream"):
+        self.record(status, origin)
         self.send_response_only(status)
         dropped = {"connection", "transfer-encoding"} | (set() if self.command == "HEAD" else {"content-length"})
         for name, value in headers:
@@ -74,10 +81,33 @@ class Handler(BaseHTTPRequestHandler):
         upstream.close()
         return result
 
+    def fault(self, quirks):
+        """Returns the way in which this attempt fails, if it does."""
+        if "flaky" in quirks and random.random() < 0.05:
+            return random.choice(["500", "reset", "lost-reply"])
+
+        signature = self.headers["Authorization"]
+        with LOCK:
+            for quirk in quirks:
+                if quirk.startswith("each-") and signature not in failed_requests:
+                    failed_requests.add(signature)
+                    return quirk.removeprefix("each-")
+        return None
+
+    def fail(self, fault, body):
+        if fault == "500":
+            self.refuse(500, "InternalError")
+            return
+        if fault == "lost-reply":
+            self.forward(body)
+
+        self.record(fault, "imitated")
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.connection.close()
+        self.close_connection = True
+
     def refusal(self, quirks):
         """Returns the status and code with which an imitated store rejects this request."""
-        if "flaky" in quirks and random.random() < 0.05:
-            return 500, "InternalError"
         if "no-batch-delete" in quirks and self.command == "POST":
             return 501, "NotImplemented"
         if "no-deletes" in quirks and self.command == "DELETE":
@@ -104,6 +134,8 @@ class Handler(BaseHTTPRequestHandler):
     def handle_request(self):
         quirks = (DIRECTORY / "quirks").read_text().split()
         body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+        if fault := self.fault(quirks):
+            return self.fail(fault, body)
         if refusal := self.refusal(quirks):
             return self.refuse(*refusal)
         if "no-deletes" in quirks and self.command == "POST":
