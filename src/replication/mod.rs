@@ -98,6 +98,7 @@ pub use self::recovery::load::{RecoverSource, Recovered, recover};
 pub(crate) use self::recovery::load::{
     choose_volume, load_head, load_newest, newest_local_head, volumes_on_backend,
 };
+pub(crate) use self::recovery::loss_list::{Loss, LossList};
 pub(crate) use self::recovery::pending::PendingRollback;
 pub(crate) use self::recovery::rollback::{
     ContentName, may_be_acknowledged, names_of_contents, remove_unsent, restore_fallback,

@@ -30,8 +30,8 @@ use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
-    BlockCheck, NamedFiles, RecoverSource, Recovered, ReplicationError, Survey, Surveyed,
-    Unreadable, Unsent, Version, VolumeSummary, choose_volume, is_damage, load_newest,
+    BlockCheck, Loss, LossList, NamedFiles, RecoverSource, Recovered, ReplicationError, Survey,
+    Surveyed, Unreadable, Unsent, Version, VolumeSummary, choose_volume, is_damage, load_newest,
     recover_events, remove_unsent, unreadable, volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
@@ -332,9 +332,11 @@ fn load(
     let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
-    let (recovered, has_undone_acknowledged) = loaded.check(&namespace, &survey).map_err(failed)?;
+    let mut losses = LossList::of_volume(dir);
+    let (recovered, has_undone_acknowledged) =
+        loaded.check_into(&namespace, &survey, &mut losses).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
-    let lost_changes = lost_changes.map(|inodes| files_among(&namespace, &inodes));
+    let lost_changes = lost_changes.map(|inodes| outdated_files(&namespace, &inodes, &mut losses));
     let lost_changes = lost_changes.transpose().map_err(failed)?;
     let removed_files = match recovered.unsent.missing.count {
         0 => 0,
@@ -350,7 +352,8 @@ fn load(
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
-    let unreadable = unreadable(&namespace, &reachable).map_err(failed)?;
+    let unreadable = unreadable(&namespace, &reachable, &mut losses).map_err(failed)?;
+    losses.finish().map_err(failed)?;
     let gaps = Gaps {
         has_undone_changes: recovered.unsent != Unsent::default(),
         has_undone_acknowledged,
@@ -445,11 +448,16 @@ fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataE
 }
 
 /// Returns the paths of those `inodes` that are regular files in the tree.
-fn files_among(namespace: &Namespace, inodes: &BTreeSet<Ino>) -> Result<NamedFiles, MetadataError> {
+fn outdated_files(
+    namespace: &Namespace,
+    inodes: &BTreeSet<Ino>,
+    losses: &mut LossList,
+) -> Result<NamedFiles, MetadataError> {
     let mut files = NamedFiles::default();
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         if entry.kind == FileKind::File && inodes.contains(&entry.ino) {
             files.add(namespace, parent, name)?;
+            losses.add(Loss::Outdated, namespace, parent, name)?;
         }
         Ok(ControlFlow::Continue(()))
     })?;

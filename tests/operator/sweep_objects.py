@@ -14,8 +14,6 @@ FILE_BYTES = 20_000
 SECTOR_BYTES = 4096
 # The most files that one flipped bit or bad sector may cost.
 MAX_LOST = 20
-# A report names this many files, and counts the others.
-MAX_NAMED = 100
 
 
 class ObjectSweep:
@@ -106,8 +104,11 @@ class ObjectSweep:
         with self.site.mounted(volume, "--read-only") as at:
             lost = lost_files(at, self.files)
 
-        named = [name for name in lost if name in done.stderr]
-        require(len(named) >= min(len(lost), MAX_NAMED), f"{len(lost)} files are lost, and {len(named)} named; {output}")
+        report = done.stderr
+        if "lost-files.txt" in report:
+            report += (volume / "lost-files.txt").read_text()
+        named = [name for name in lost if name in report]
+        require(named == lost, f"{len(lost)} files are lost, and {len(named)} named; {output}")
         require((done.returncode != 0) == bool(lost), f"{len(lost)} files are lost; {output}")
         return lost
 

@@ -16,7 +16,7 @@ use crate::cli::restore_points::{restore_outcome, restored_lines};
 use crate::config::{LocalRole, RestorePointsConfig};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
-use crate::replication::{NamedFiles, Unreadable, Unsent};
+use crate::replication::{LossList, NamedFiles, Unreadable, Unsent};
 use crate::types::error::{Error, ErrorCode, Result, damaged, failed};
 use crate::types::{
     BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
@@ -240,7 +240,7 @@ fn report(recovery: &Recovery, dir: &Path) {
              they changed: {count}",
             humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
         ));
-        list(paths.iter().map(|path| printable(path)), *count);
+        list(paths.iter().map(|path| printable(path)), *count, dir);
     }
     if recovery.has_lost_checkpoint {
         print_stderr(format_args!(
@@ -288,12 +288,12 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             "cairn: files rolled back to their previous version (no backend has the latest one \
              intact): {count}"
         ));
-        list(paths.iter().map(|path| printable(path)), *count);
+        list(paths.iter().map(|path| printable(path)), *count, dir);
     }
     let NamedFiles { count, paths } = &recovered.unsent.missing;
     if *count > 0 {
         print_stderr(format_args!("cairn: files lost (their data is on no backend): {count}"));
-        list(paths.iter().map(|path| printable(path)), *count);
+        list(paths.iter().map(|path| printable(path)), *count, dir);
     }
     if unreadable.files > 0 {
         let count = counted(unreadable.files, "file", "files");
@@ -307,7 +307,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             };
             format!("{}  (on {holders})", file.path)
         });
-        list(lines, unreadable.files);
+        list(lines, unreadable.files, dir);
         for (id, files) in &unreadable.by_backend {
             print_stderr(format_args!(
                 "cairn: attach backend \"{id}\" to read {} of them",
@@ -334,11 +334,12 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
     report_count(readable, recovery.files, is_verified);
 }
 
-fn list(lines: impl ExactSizeIterator<Item = String>, total: u64) {
+fn list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
     let more = total - lines.len() as u64;
     lines.for_each(|line| print_stderr(format_args!("  {line}")));
     if more > 0 {
-        print_stderr(format_args!("  and {} more", grouped(more)));
+        let all = LossList::path_in(dir);
+        print_stderr(format_args!("  and {} more; all are in {}", grouped(more), shown(&all)));
     }
 }
 

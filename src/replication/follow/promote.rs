@@ -15,6 +15,7 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{LocalHistory, Version};
 use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
 use crate::replication::recovery::availability::find_unrecorded_copies;
+use crate::replication::recovery::loss_list::LossList;
 use crate::replication::recovery::rollback::{
     RolledBack, remove_unsent, rewind_to_chains, roll_back,
 };
@@ -79,7 +80,8 @@ impl Follower {
         if is_complete || absent_voters.is_some() {
             patches.release_lost_chains(namespace)?;
         }
-        let rolled_back = roll_back(namespace, &checked.unsent, &incomplete)?;
+        let rolled_back =
+            roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;
         if absent_voters.is_some() && rolled_back.unsent.missing.count > 0 {
             remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
         }

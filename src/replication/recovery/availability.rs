@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 
+use super::loss_list::{Loss, LossList, path_of_entry};
 use super::survey::{Survey, Surveyed};
 use crate::backends::Presence;
 use crate::content::{inline_block, is_self_contained};
@@ -150,6 +151,7 @@ fn presence<'s>(
 pub(crate) fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
+    losses: &mut LossList,
 ) -> Result<Unreadable> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
@@ -169,13 +171,12 @@ pub(crate) fn unreadable(
             return Ok(ControlFlow::Continue(()));
         }
         report.files += 1;
+        losses.add(Loss::Unreadable, namespace, parent, name)?;
         for id in &backends {
             *report.by_backend.entry(id.clone()).or_default() += 1;
         }
         if report.first.len() < MAX_LISTED_PATHS {
-            let parent = namespace.path_of(parent)?.unwrap_or_default();
-            let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
-            let path = printable_path(&[parent, b"/", name.as_bytes()].concat());
+            let path = printable_path(&path_of_entry(namespace, parent, name)?);
             report.first.push(UnreadableFile { path, backends });
         }
         Ok(ControlFlow::Continue(()))

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::availability::{CheckedCopies, check_copies};
+use super::loss_list::LossList;
 use super::pending::PendingRollback;
 use super::rollback::{Unsent, rewind_to_chains, roll_back};
 use super::survey::{Survey, Surveyed, ranked};
@@ -134,7 +135,17 @@ impl Loaded {
     /// Checks the replica records against the backends. A file whose content never reached a
     /// backend is rolled back to its previous content. Unless every backend has answered, that is
     /// left pending. Also returns whether that may have undone an acknowledged change.
-    pub fn check(mut self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
+    pub fn check(self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
+        self.check_into(namespace, survey, &mut LossList::default())
+    }
+
+    /// Like [`Self::check`], and adds each of those files to `losses`.
+    pub fn check_into(
+        mut self,
+        namespace: &Namespace,
+        survey: &Survey,
+        losses: &mut LossList,
+    ) -> Result<(Recovered, bool)> {
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
         if !is_conclusive || !self.is_covered_by(survey) {
@@ -146,7 +157,7 @@ impl Loaded {
         if self.has_whole_journal {
             patches.release_lost_chains(namespace)?;
         }
-        let rolled_back = roll_back(namespace, &unsent, &incomplete)?;
+        let rolled_back = roll_back(namespace, &unsent, &incomplete, losses)?;
         self.recovered.unsent = rolled_back.unsent;
 
         let has_lost_patches =

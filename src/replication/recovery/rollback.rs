@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use super::loss_list::{Loss, LossList, path_of_entry};
 use super::pending::unplaced_contents;
 use super::survey::Survey;
 use crate::content::is_self_contained;
@@ -114,6 +115,7 @@ pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
     incomplete: &HashSet<Ino>,
+    losses: &mut LossList,
 ) -> Result<RolledBack> {
     let mut done = RolledBack::default();
     if lost.is_empty() && incomplete.is_empty() {
@@ -136,10 +138,13 @@ pub(crate) fn roll_back(
                 restore_fallback(&namespace.catalog, &namespace.fallbacks, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;
+            let loss = if back { Loss::RolledBack } else { Loss::Removed };
+            losses.add(loss, namespace, parent, name)?;
         } else if incomplete.contains(&dentry.ino) && seen.insert(dentry.ino) {
             *has_undone_acknowledged |=
                 namespace.facts.has_unreplicated_acknowledgement(inode.ctime.seconds)?;
             unsent.earlier.add(namespace, parent, name)?;
+            losses.add(Loss::RolledBack, namespace, parent, name)?;
         }
         Ok(ControlFlow::Continue(()))
     })?;
@@ -280,11 +285,7 @@ impl NamedFiles {
     ) -> Result<(), MetadataError> {
         self.count += 1;
         if self.paths.len() < MAX_LISTED_PATHS {
-            let mut path = namespace.path_of(parent)?.unwrap_or_default();
-            if path.last() != Some(&b'/') {
-                path.push(b'/');
-            }
-            path.extend_from_slice(name.as_bytes());
+            let path = path_of_entry(namespace, parent, name)?;
             self.paths.push(String::from_utf8_lossy(&path).into_owned());
         }
         Ok(())

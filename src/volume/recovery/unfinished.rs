@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::backends::encryption::key_store::{self, KeyStore};
 use crate::metadata::checkpoint::Manifest;
+use crate::replication::LossList;
 use crate::runtime::if_exists;
 use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::volume::backend::connect::PACK_INDEX_DIR;
@@ -76,6 +77,7 @@ fn discard(dir: &Path, keep_keys: bool) -> Result<()> {
     for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {
         remove_all(&dir.join(folder)).map_err(failed)?;
     }
+    if_exists(fs::remove_file(LossList::path_in(dir))).map_err(failed)?;
     end(dir)
 }
 
@@ -105,6 +107,7 @@ fn downloads(checkpoints: &Path) -> io::Result<Vec<PathBuf>> {
 fn keep_only_downloads(dir: &Path) -> io::Result<()> {
     remove_all(&dir.join("meta"))?;
     remove_all(&dir.join("events"))?;
+    if_exists(fs::remove_file(LossList::path_in(dir)))?;
     let files = files_below(&dir.join("checkpoints"))?;
     files.iter().filter(|path| !is_download(path)).try_for_each(fs::remove_file)
 }

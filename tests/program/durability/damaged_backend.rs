@@ -158,3 +158,23 @@ fn recovery_does_without_the_table_of_events() {
     recovered.mount_apart(&[]).0.umount().ok();
     assert_eq!(recover_files(&world, "after the next mount"), FILES);
 }
+
+#[test]
+fn every_lost_file_is_named() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
+    let mount = volume.mount();
+    let text = |n: usize| format!("the text of file {n}.\n").repeat(50);
+    for n in 0..150 {
+        fs::write(mount.path(&format!("f{n}")), text(n)).unwrap();
+    }
+    world.cairn(&["sync", &mount.text("")]).ok();
+    mount.umount().ok();
+    world.run_ok("sh", &["-c", "grep -rl 'the text of file' b/blocks b/packs | xargs rm"]);
+
+    let recovered = world.folder("recovered");
+    let from = world.backend_url("b");
+    recovered.cairn(&["recover", "--from", &from]).fails(6, &["and 50 more", "lost-files.txt"]);
+    let list = fs::read_to_string(recovered.dir.join("lost-files.txt")).unwrap();
+    assert!((0..150).all(|n| list.contains(&format!("\t/f{n}\n"))), "{list}");
+}

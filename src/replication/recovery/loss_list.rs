@@ -1,0 +1,86 @@
+//! The complete list of the files that a recovery could not return. Its report shows only the first.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use crate::metadata::{MetadataError, Namespace};
+use crate::types::{Ino, Name, printable_path};
+
+/// What has happened to a file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Loss {
+    RolledBack,
+    Removed,
+    Unreadable,
+    /// Damage in the journal has cost a change to it.
+    Outdated,
+}
+
+impl Loss {
+    fn word(self) -> &'static str {
+        match self {
+            Self::RolledBack => "rolled_back",
+            Self::Removed => "removed",
+            Self::Unreadable => "unreadable",
+            Self::Outdated => "outdated",
+        }
+    }
+}
+
+/// Writes a line for each loss. The file is created with the first. The default list records nothing.
+#[derive(Default)]
+pub(crate) struct LossList {
+    path: Option<PathBuf>,
+    file: Option<BufWriter<File>>,
+}
+
+impl LossList {
+    /// Returns where the list of the volume in `dir` is.
+    pub fn path_in(dir: &Path) -> PathBuf {
+        dir.join("lost-files.txt")
+    }
+
+    pub fn of_volume(dir: &Path) -> Self {
+        Self { path: Some(Self::path_in(dir)), file: None }
+    }
+
+    pub fn add(
+        &mut self,
+        loss: Loss,
+        namespace: &Namespace,
+        parent: Ino,
+        name: &Name,
+    ) -> Result<(), MetadataError> {
+        let Some(list) = &self.path else { return Ok(()) };
+        let cannot_write = |error: io::Error| {
+            MetadataError::Storage(format!("cannot write {}: {error}", list.display()))
+        };
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(BufWriter::new(File::create(list).map_err(cannot_write)?)),
+        };
+
+        let path = printable_path(&path_of_entry(namespace, parent, name)?);
+        writeln!(file, "{}\t{path}", loss.word()).map_err(cannot_write)
+    }
+
+    /// Makes the list durable.
+    pub fn finish(self) -> io::Result<()> {
+        match self.file {
+            Some(file) => file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all(),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the path of a directory's entry, from the root of the volume.
+pub(super) fn path_of_entry(
+    namespace: &Namespace,
+    parent: Ino,
+    name: &Name,
+) -> Result<Vec<u8>, MetadataError> {
+    let parent = namespace.path_of(parent)?.unwrap_or_default();
+    let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
+    Ok([parent, b"/", name.as_bytes()].concat())
+}
