@@ -1,18 +1,22 @@
 //! Tests of encrypted and compressed directory backends, and of the layout for IPFS in memory.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::credential::Credential;
+use super::epoch::Keys;
 use super::key_store::{KeyEdit, KeyStore};
 use super::keyring::NewSlot;
 use super::merge::Evidence;
 use super::open::Plain;
 use super::state::{EncryptionState, StateFile};
 use crate::backends::open::{open_plain, open_with_keys};
-use crate::backends::{Backend, BackendSpec, ErrorKind, MemoryBackend, Presence, conformance};
+use crate::backends::{
+    AgePayload, Backend, BackendSpec, ErrorKind, MemoryBackend, NewAgeFile, Presence, conformance,
+};
 use crate::types::{Block, Secret, cid};
 
 struct Site {
@@ -219,6 +223,57 @@ async fn flipped_bit_in_a_frame_table_costs_nothing() {
         assert_has(&*site.open_as("b", ""), &all).await;
         flip(&pack, at);
     }
+}
+
+/// Gives a pack the form that release 95125673 wrote, without copies of its header and its table.
+fn remove_copies(site: &Site, pack: &Path) {
+    let keys = Keys::new(site.keys.load().unwrap().unwrap()).unwrap();
+    let stored = fs::read(pack).unwrap();
+    let len = stored.len() as u64;
+    let payload = AgePayload::open(&stored, len, &keys.newest.identities()).unwrap();
+    let chunks = &stored[payload.stored_range(&(0..len)).start as usize..];
+    let mut stream = payload.decrypt(&(0..len), chunks).unwrap().to_vec();
+
+    // The table's checksum becomes padding, and the copies at the end become zeros.
+    let table_end = 8 + u32::from_le_bytes(stream[4..8].try_into().unwrap()) as usize;
+    stream[table_end] = 0x50;
+    let copy = stream.windows(8).rposition(|title| title == b"CAIRNFT1").unwrap();
+    stream[copy - 8..].fill(0);
+
+    let mut released = Vec::new();
+    let file = NewAgeFile::new(&keys.newest.recipient(false)).unwrap();
+    file.write(&mut released, |out| out.write_all(&stream)).unwrap();
+    assert_eq!(released.len(), stored.len());
+    fs::write(pack, released).unwrap();
+}
+
+#[tokio::test]
+async fn released_pack_gains_a_spare_start_that_goes_with_it() {
+    let site = Site::new();
+    let all = blocks(0..100, 20_000);
+    site.create().await.put_many(&all).await.unwrap();
+    let pack = site.packs().remove(0);
+    remove_copies(&site, &pack);
+
+    let backend = site.open();
+    let spares = || {
+        let mut objects = files(&site.path("packs"));
+        objects.retain(|path| path.to_string_lossy().contains("/start-"));
+        objects
+    };
+    backend.second_copies().unwrap().scrub_packs("").await.unwrap();
+    flip(&spares()[0], 40);
+    backend.second_copies().unwrap().scrub_packs("").await.unwrap();
+
+    flip(&pack, 40);
+    assert_has(&*site.open_elsewhere().await, &all).await;
+
+    site.rotate();
+    let backend = site.open();
+    compact(&*backend).await;
+    compact(&*backend).await;
+    assert!(!pack.exists() && spares().is_empty());
+    assert_has(&*backend, &all).await;
 }
 
 #[tokio::test]

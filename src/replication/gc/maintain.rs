@@ -1,6 +1,7 @@
 //! The upkeep of a backend's packs between GC passes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,10 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::apart;
 use crate::types::{BackendId, Timestamp};
+
+/// The first round begins at once for a volume of this age. Its packs may be an earlier release's, which
+/// lack copies of their headers.
+const ESTABLISHED: Duration = Duration::from_hours(1);
 
 /// One pass over the packs of a backend. It is stored, so that short mounts complete it too.
 #[derive(Serialize, Deserialize)]
@@ -32,11 +37,11 @@ impl BackendCollector {
     }
 
     /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any of
-    /// that is due. Makes no request otherwise.
-    pub(crate) fn maintain(&self, id: &BackendId) -> Result<()> {
+    /// that is due. Makes no request otherwise. The volume was `created` at that time.
+    pub(crate) fn maintain(&self, id: &BackendId, created: Timestamp) -> Result<()> {
         let Some((backend, calls)) = self.writable(id) else { return Ok(()) };
         // Neither job may hold up the other by failing.
-        let scrubbed = self.continue_scrub(id);
+        let scrubbed = self.continue_scrub(id, created);
 
         if backend.needs_maintenance() {
             self.shared.registry.activity().note();
@@ -48,12 +53,13 @@ impl BackendCollector {
     }
 
     /// Takes the next step of the round that begins once in each scrub period.
-    fn continue_scrub(&self, id: &BackendId) -> Result<()> {
+    fn continue_scrub(&self, id: &BackendId, created: Timestamp) -> Result<()> {
         let notes = &self.shared.namespace.notes;
         let note = Note::PackScrub(id);
         let now = self.shared.clock.now();
         let Some(mut round) = notes.read::<ScrubRound>(&note)? else {
-            return Ok(notes.write(&note, &ScrubRound { started: now, next: None })?);
+            let next = (apart(created, now) >= ESTABLISHED).then(String::new);
+            return Ok(notes.write(&note, &ScrubRound { started: now, next })?);
         };
 
         if round.next.is_none() {

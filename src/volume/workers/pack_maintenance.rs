@@ -18,11 +18,12 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let schedule =
         Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());
     let shutdown = volume.shutdown.clone();
+    let created = volume.identity.created;
     let mut backoffs: HashMap<BackendId, Attempts> = HashMap::new();
     Worker::new("cairn-packs").every(schedule, move || {
         backoffs.retain(|id, _| registry.contains(id));
         for (id, _) in registry.reachable() {
-            backoffs.entry(id.clone()).or_default().run(|| match collector.maintain(&id) {
+            backoffs.entry(id.clone()).or_default().run(|| match collector.maintain(&id, created) {
                 Err(error) if !shutdown.is_triggered() => {
                     tracing::warn!(backend = %id, %error, "cannot maintain the packs; retrying later");
                     false

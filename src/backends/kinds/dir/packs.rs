@@ -22,7 +22,7 @@ use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack, is_spare};
 use crate::backends::operation::may_use_reserve;
 use crate::runtime::{SpaceReserve, buffers, failpoint};
 
@@ -107,7 +107,7 @@ impl Folder {
     fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.blocks.root_dir.path.join(RESERVE);
         let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
-        let is_data = is_pack(name) || is_index(name);
+        let is_data = is_pack(name) || is_index(name) || is_spare(name);
         match self.write_durably(name, bytes) {
             Ok(()) if is_data => {
                 reserve.claim();

@@ -143,7 +143,9 @@ impl PackBackend {
         if old.is_empty() {
             return Ok(0);
         }
-        self.pack_store.delete(&old).await?;
+        let spares = old.iter().filter_map(|name| self.spare_of(name));
+        let objects: Vec<String> = spares.chain(old.iter().cloned()).collect();
+        self.pack_store.delete(&objects).await?;
         self.forget(old.iter().map(String::as_str));
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;

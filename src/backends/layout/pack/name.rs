@@ -85,6 +85,18 @@ pub(super) fn is_second(pack: &str) -> bool {
     pack.get(DIGITS + 1..).is_some_and(|digest| digest.starts_with(SECOND))
 }
 
+const SPARE_PREFIX: &str = "start-";
+
+/// Returns the name of a pack's spare start. Listings of packs omit it.
+pub(super) fn spare_name(pack: &str) -> String {
+    let stem = pack.split_once('.').map_or(pack, |(stem, _)| stem);
+    format!("{SPARE_PREFIX}{stem}")
+}
+
+pub(crate) fn is_spare(name: &str) -> bool {
+    name.starts_with(SPARE_PREFIX)
+}
+
 const INDEX_PREFIX: &str = "index-";
 
 /// Returns the name of an index object that is encoded as `pack`. Listings of packs omit it.

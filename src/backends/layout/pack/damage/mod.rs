@@ -3,4 +3,5 @@
 
 pub(super) mod salvage;
 mod second_copies;
+mod spare_start;
 mod structure;

@@ -48,7 +48,10 @@ impl PackBackend {
     /// Fails with `Corrupt` for damage. A missing pack is left to the scrub of its files.
     async fn verify_structure(&self, name: &str, len: u64) -> Result<()> {
         if is_encoded(name) {
-            return self.encoded(name, len).verify_structure().await;
+            return match self.encoded(name, len).verify_structure().await? {
+                Some(only_start) => self.keep_spare_start(name, only_start).await,
+                None => Ok(()),
+            };
         }
 
         let label = match self.read_plain_label(name, len).await? {

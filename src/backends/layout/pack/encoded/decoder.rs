@@ -17,7 +17,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::car;
 use crate::backends::layout::pack::damage::salvage::read_around_damage;
 use crate::backends::layout::pack::label::{Label, Read, lost};
-use crate::backends::layout::pack::name::key_of;
+use crate::backends::layout::pack::name::{key_of, spare_name};
 use crate::backends::layout::pack::store::PackStore;
 use crate::runtime::buffers;
 use crate::types::error::{Result, damaged};
@@ -214,13 +214,22 @@ impl EncodedPack<'_> {
         self.run(move || OpenPack::from_end(&suffix, len, keys.as_deref()).map(Arc::new)).await
     }
 
-    /// Opens the pack from its `prefix`, or from its end if that is damaged.
+    async fn open_from_spare(&self) -> Result<Arc<OpenPack>, BackendError> {
+        let spare = self.store.read(&spare_name(self.name), Some(0..PREFIX_BYTES)).await?;
+        self.open_from_start(&spare.unwrap_or_default()).await
+    }
+
+    /// Opens the pack from its `prefix`, or from a copy if that is damaged.
     async fn open(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
         let damage = match self.open_from_start(prefix).await {
             Err(error) if error.kind == ErrorKind::Corrupt => error,
             opened => return opened,
         };
-        match self.open_from_end().await {
+        let from_copy = match self.open_from_end().await {
+            Err(error) if error.kind == ErrorKind::Corrupt => self.open_from_spare().await,
+            opened => opened,
+        };
+        match from_copy {
             Err(error) if error.kind == ErrorKind::Corrupt => Err(damage),
             opened => opened,
         }
@@ -286,13 +295,19 @@ impl EncodedPack<'_> {
     }
 
     /// Fails with `Corrupt` unless the label, and each copy of the header and the table, is intact.
-    pub async fn verify_structure(&self) -> Result<(), BackendError> {
-        let Some(prefix) = self.prefix().await? else { return Ok(()) };
+    /// Returns the bytes that open the pack, if it is larger than those and has no copy of them.
+    pub async fn verify_structure(&self) -> Result<Option<Bytes>, BackendError> {
+        let Some(prefix) = self.prefix().await? else { return Ok(None) };
         let pack = self.open_from_start(&prefix).await?;
-        if pack.has_copy {
+        let has_copy = pack.has_copy;
+        if has_copy {
             self.open_from_end().await?;
         }
-        self.stored_label(pack, &prefix).await.map(drop)
+        let first_chunk = pack.payload.as_ref().map(|payload| payload.stored_range(&(0..CHUNK)));
+        self.stored_label(pack, &prefix).await?;
+
+        let first_chunk = first_chunk.filter(|_| !has_copy && self.len > SUFFIX_BYTES);
+        Ok(first_chunk.map(|chunk| prefix.slice_ref(part(&prefix, &(0..chunk.end)))))
     }
 
     /// Reads the label, without the blocks that a truncation has removed.

@@ -1,0 +1,45 @@
+//! Gives the encrypted packs of earlier releases a second copy of their header.
+//!
+//! Such a pack cannot be opened from its end, and rewriting all of them would upload the backend again.
+//! So one with many blocks gets a *spare start*: another object with its first stored bytes.
+
+use bytes::Bytes;
+
+use crate::backends::error::{ErrorKind, Result};
+use crate::backends::layout::pack::backend::PackBackend;
+use crate::backends::layout::pack::name::{key_of, spare_name};
+
+/// A pack with no more blocks than this gets none. Few files depend on it.
+const FEW_BLOCKS: usize = 20;
+
+impl PackBackend {
+    /// Returns the name of the spare start that a pack may have.
+    pub(in crate::backends::layout::pack) fn spare_of(&self, pack: &str) -> Option<String> {
+        // The index has no rows for a pack that it could not read, or that was retired before.
+        let has_few_blocks = (1..=FEW_BLOCKS).contains(&self.index.rows(pack));
+        (key_of(pack).is_some() && !has_few_blocks).then(|| spare_name(pack))
+    }
+
+    /// Stores the verified `start` of a pack, unless its spare is intact or there is no room.
+    pub(super) async fn keep_spare_start(&self, pack: &str, start: Bytes) -> Result<()> {
+        let Some(spare) = self.spare_of(pack) else { return Ok(()) };
+        match self.pack_store.read(&spare, None).await {
+            Ok(Some(stored)) if stored == start => return Ok(()),
+            Err(error) if error.kind != ErrorKind::Corrupt => return Err(error),
+            _ => {}
+        }
+
+        // A compaction that deleted the pack now would leave the spare behind.
+        let _alone = self.compacting.lock().await;
+        if self.index.length(pack).is_none() {
+            return Ok(());
+        }
+        match self.pack_store.put(&spare, start).await {
+            Err(error) if error.kind == ErrorKind::Full => {
+                tracing::warn!(%error, pack, "the pack's header has only one copy");
+                Ok(())
+            }
+            stored => stored,
+        }
+    }
+}
