@@ -205,7 +205,7 @@ pub(crate) fn verify(
         })?;
         let part = &reader.index.parts[number];
         if lock.is_some() && is_whole && part.suspect {
-            target.store.delete(&[part.marker()])?;
+            target.store.try_delete(&[part.marker()])?;
         }
     }
     let repaired_copies = match lock {

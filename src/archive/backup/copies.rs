@@ -94,12 +94,14 @@ impl<'s> Duplicated<'s> {
     pub fn repair(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<bool> {
         let Some((data, is_original)) = self.check(is_sound)? else { return Ok(false) };
         // A content-addressed store would keep a damaged block that it believes it has.
-        self.store.delete(std::slice::from_ref(if is_original {
-            &self.name
-        } else {
-            &self.spare
-        }))?;
+        let damaged = if is_original { &self.name } else { &self.spare };
+        if !self.store.try_delete(std::slice::from_ref(damaged))? {
+            tracing::warn!(object = damaged, "repairing this copy needs keys that can delete");
+            return Ok(false);
+        }
+
         if is_original { self.store.put(&self.name, &data) } else { self.put_spare(&data) }?;
-        self.store.delete(std::slice::from_ref(&self.marker)).map(|()| true)
+        self.store.try_delete(std::slice::from_ref(&self.marker))?;
+        Ok(true)
     }
 }

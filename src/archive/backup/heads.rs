@@ -69,7 +69,7 @@ impl Repository {
         let mut out = self.writer(compression)?;
         out.write_all(&car)?;
         let stored = std::fs::read(out.close()?.path())?;
-        self.store.delete(&[format!("{MARKERS}/{EMPTIED}")])?;
+        self.store.try_delete(&[format!("{MARKERS}/{EMPTIED}")])?;
         self.head_object(&self.object_name(&format!("{}.car", manifest.id), compression))
             .put(&stored)
     }

@@ -16,7 +16,6 @@ use rustix::process::{Pid, test_kill_process};
 use super::Progress;
 use super::error::{BackupError, Result};
 use super::store::Store;
-use crate::backends::Condition;
 use crate::types::{cid, hex};
 
 pub(super) const FOLDER: &str = "locks";
@@ -55,12 +54,10 @@ fn is_stale(name: &str, pid: &str) -> bool {
 }
 
 fn release(store: &dyn Store, name: &str) -> Result<()> {
-    match store.delete(&[format!("{FOLDER}/{name}")]) {
-        Err(BackupError::Backend(error)) if Condition::DeletionRefused.is_cause_of(&error) => {
-            store.put_marker(&format!("{FOLDER}/{name}{RELEASED}"))
-        }
-        deleted => deleted,
+    if store.try_delete(&[format!("{FOLDER}/{name}")])? {
+        return Ok(());
     }
+    store.put_marker(&format!("{FOLDER}/{name}{RELEASED}"))
 }
 
 /// Returns the locks that are not released, and those that are.

@@ -274,11 +274,16 @@ impl Repository {
         }
         let is_sound = catch_damage(self.reader(KEY_CHECK))?
             .is_ok_and(|mut content| std::io::copy(&mut content, &mut std::io::sink()).is_ok());
-        if !is_sound {
-            self.store.delete(&[KEY_CHECK.to_owned()])?;
-            self.put(KEY_CHECK, Compression::None, KEY_CHECK.as_bytes())?;
+        if is_sound {
+            return Ok(false);
         }
-        Ok(!is_sound)
+
+        if !self.store.try_delete(&[KEY_CHECK.to_owned()])? {
+            tracing::warn!(object = KEY_CHECK, "repairing this object needs keys that can delete");
+            return Ok(false);
+        }
+        self.put(KEY_CHECK, Compression::None, KEY_CHECK.as_bytes())?;
+        Ok(true)
     }
 
     /// Derives the encryption from the names of the objects, so that backups outlive the

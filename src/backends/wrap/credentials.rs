@@ -12,6 +12,7 @@ use super::around::{Around, Attempt};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, Condition, ErrorKind};
 use crate::backends::operation::Operation;
+use crate::types::Cid;
 
 /// A prefix that matches no name, so listing it is the cheapest authenticated read.
 const NO_NAMES: &str = "access-check/";
@@ -41,6 +42,15 @@ impl Around for CredentialCheck {
             }
             result => result,
         }
+    }
+}
+
+/// Deletes a damaged block before it is uploaded again. Where the keys allow no deletions, that upload
+/// overwrites it.
+pub(crate) async fn discard_damaged(backend: &dyn Backend, cid: &Cid) -> Result<(), BackendError> {
+    match backend.delete(cid).await {
+        Err(error) if Condition::DeletionRefused.is_cause_of(&error) => Ok(()),
+        deleted => deleted,
     }
 }
 

@@ -20,6 +20,7 @@ mod standard;
 mod timeout;
 
 pub use self::around::{Around, Attempt, Wrapped};
+pub(crate) use self::credentials::discard_damaged;
 pub(crate) use self::express::Express;
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;

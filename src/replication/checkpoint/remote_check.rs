@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::transfer::{Source, is_full, repair_marker};
+use crate::backends::wrap::discard_damaged;
 use crate::backends::{ErrorKind, Presence};
 use crate::content::parse_node;
 use crate::metadata::checkpoint::Manifest;
@@ -194,7 +195,7 @@ pub(crate) fn read_back(
             Ok(_) => {}
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
                 tracing::error!(%error, "a checkpoint block is corrupt; uploading it again");
-                source.call(source.backend.delete(&id))?;
+                source.call(discard_damaged(&**source.backend, &id))?;
                 bad += 1;
             }
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => bad += 1,

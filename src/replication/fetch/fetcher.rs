@@ -22,6 +22,7 @@ use super::local_writer::LocalWriter;
 use super::pack_locks::PackLocks;
 use super::replica_locations::Whereabouts;
 use super::verifier::Verifier;
+use crate::backends::wrap::discard_damaged;
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, inline_block, walk_post_order};
 use crate::metadata::EventKind;
@@ -580,7 +581,7 @@ async fn replace(
     if !claim.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
         return Ok(RepairOutcome::NotOurs);
     }
-    backend.delete(&block.cid).await?;
+    discard_damaged(&**backend, &block.cid).await?;
     backend.put(block).await?;
     Ok(RepairOutcome::Replaced)
 }

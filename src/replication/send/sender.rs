@@ -15,6 +15,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::complete_nodes::BackendNodes;
 use super::evidence::Skipped;
+use crate::backends::wrap::discard_damaged;
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
 use crate::content::{ContentError, is_self_contained, parse_node, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
@@ -445,7 +446,9 @@ impl<'s> Sender<'s> {
             &mut |id, data| {
                 match self.look(id).map_err(fail)? {
                     Found::Good | Found::Sound => return Ok(()),
-                    Found::Wrong => self.calls.wait(self.backend.delete(id)).map_err(fail)?,
+                    Found::Wrong => {
+                        self.calls.wait(discard_damaged(self.backend.as_ref(), id)).map_err(fail)?
+                    }
                     Found::Missing => {}
                 }
                 let block = Block { cid: *id, data: data.clone() };

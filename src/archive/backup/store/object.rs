@@ -7,6 +7,7 @@ use std::io::Write;
 use tempfile::NamedTempFile;
 
 use crate::archive::backup::error::{BackupError, Result};
+use crate::backends::Condition;
 use crate::types::error::Error;
 
 /// Returns whether a file was left by a file manager, a NAS or a copy tool.
@@ -63,6 +64,16 @@ pub(crate) trait Store: Send + Sync {
     /// Returns the error that lists the objects to thaw, if a request has met one.
     fn archived_error(&self) -> Option<Error> {
         None
+    }
+
+    /// Like [`Store::delete`], but returns `false` if the keys allow no deletions.
+    fn try_delete(&self, names: &[String]) -> Result<bool> {
+        match self.delete(names) {
+            Err(BackupError::Backend(error)) if Condition::DeletionRefused.is_cause_of(&error) => {
+                Ok(false)
+            }
+            deleted => deleted.map(|()| true),
+        }
     }
 
     /// Stores a small object.

@@ -564,7 +564,15 @@ impl Backend for PackBackend {
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
-        self.delete_many(std::slice::from_ref(cid)).await
+        let cids = std::slice::from_ref(cid);
+        let deleted = self.delete_many(cids).await;
+        // Keys that cannot delete can still give up a packed copy, as a repair needs.
+        if deleted.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied) {
+            self.ready().await?;
+            self.refresh(false).await?;
+            self.mark_dead(cids).await?;
+        }
+        deleted
     }
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {

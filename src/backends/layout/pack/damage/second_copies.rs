@@ -152,7 +152,11 @@ impl SecondCopies for PackBackend {
         }
 
         if found.has_damaged_unpacked {
-            self.inner.delete(&block.cid).await?;
+            match self.inner.delete(&block.cid).await {
+                // The upload then overwrites it.
+                Err(error) if error.kind == ErrorKind::Denied => {}
+                deleted => deleted?,
+            }
         }
         match found.has_first {
             true => {}
