@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::admin::backend::other_keys::OtherKeys;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, RestorePoint};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
-use crate::replication::{CollectMode, Collected, Retention};
+use crate::replication::{CollectMode, CollectSetting, Collected, Retention};
 use crate::store::{CollectReport, space_reserve};
 use crate::types::BackendId;
 use crate::types::error::{Result, busy, failed, usage};
@@ -49,6 +50,10 @@ pub(crate) fn gc(
             std::iter::once(BackendId::local()).chain(all).collect()
         }
     };
+    let other_keys = request.auth.as_deref().zip(ids.first());
+    let other_keys = other_keys.map(|(source, id)| OtherKeys::install(volume, id, source));
+    let _other_keys = other_keys.transpose()?;
+
     if run {
         // A pass writes a checkpoint before it frees anything.
         space_reserve(volume.store.root()).release_if_full();
@@ -218,7 +223,11 @@ fn collect_backend(
     let CollectGarbage { run, no_grace, .. } = *request;
     let grace = Duration::from_secs(grace_s(volume, request));
     let mode = if run { CollectMode::Delete(grace) } else { CollectMode::Look(grace) };
-    let collect = || volume.collector.collect_with_progress(id, mode, progress).map_err(failed);
+    let has_other_keys = request.auth.is_some();
+    let setting = if has_other_keys { CollectSetting::Ignore } else { CollectSetting::Obey };
+    let collect =
+        || volume.collector.collect_with_progress(id, mode, setting, progress).map_err(failed);
+
     let mut report = collect()?;
     if no_grace && report.dead_blocks > report.due_blocks {
         // Blocks that this pass found dead for the first time need a second pass to be deleted.
@@ -230,6 +239,9 @@ fn collect_backend(
     }
     if run {
         report_pass(&volume.events, id, &report);
+    }
+    if run && has_other_keys {
+        volume.collector.retire_journal(id).map_err(failed)?;
     }
     Ok(GcPass::Backend { backend: id.to_string(), collected: report })
 }

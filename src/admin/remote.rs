@@ -6,12 +6,14 @@
 //! request may use a source only as `cairn.toml` already does, which is for the same servers.
 //! Otherwise it could have the owner's password sent to a server of its own.
 
+use super::backend::other_keys::with_keys_of;
 use super::backup::target::settings;
 use crate::backends::BackendSpec;
 use crate::config::{Settings, is_owner_only};
 use crate::metadata::EventKind;
 use crate::protocol::operations::backend::membership::{AddBackend, SetBackend, TestBackend};
 use crate::protocol::operations::backend::migration::ReplaceBackend;
+use crate::protocol::operations::gc::CollectGarbage;
 use crate::protocol::operations::settings::{BackendChange, SetSettings};
 use crate::protocol::request::{Message, Request};
 use crate::types::error::{Error, ErrorCode, Result, usage};
@@ -35,6 +37,12 @@ fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSp
             let id = known_backend(volume, &id)?;
             let known = volume.registry.specs().into_iter().find(|spec| spec.id == id);
             return known.map(|spec| spec.with(&values).map_err(usage)).transpose();
+        }
+        CollectGarbage::NAME => {
+            let CollectGarbage { id, auth, .. } = message.decode()?;
+            let Some((id, source)) = id.zip(auth) else { return Ok(None) };
+            let known = volume.registry.spec_of(&known_backend(volume, &id)?);
+            return known.map(|spec| with_keys_of(&spec, &source)).transpose();
         }
         _ => None,
     };

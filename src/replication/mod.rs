@@ -64,6 +64,7 @@ pub(crate) use self::follow::follower::{Follower, Poll, Scope, TreeReader};
 pub(crate) use self::follow::patched::{PatchedFile, PatchedFiles};
 pub(crate) use self::follow::peers::{Peers, Watermark, WorkerCopies};
 pub(crate) use self::follow::preserve::{preserve, standing};
+pub(crate) use self::gc::CollectSetting;
 pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{
     BackendList, BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Tombstone,

@@ -289,7 +289,11 @@ fn relocate(
     })
 }
 
-fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -> Arc<dyn Backend> {
+pub(super) fn wrap_backend(
+    volume: &Volume,
+    opened: Arc<dyn Backend>,
+    spec: &BackendSpec,
+) -> Arc<dyn Backend> {
     let deadline = Duration::from_secs(volume.config.replication.call_deadline_s);
     wrap::for_spec(opened, deadline, spec)
 }

@@ -8,6 +8,7 @@ pub(crate) mod heal;
 pub(crate) mod loss;
 pub(crate) mod membership;
 pub(crate) mod migration;
+pub(crate) mod other_keys;
 mod rotation;
 pub(crate) mod self_test;
 pub(crate) mod shares;

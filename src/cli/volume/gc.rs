@@ -39,6 +39,9 @@ pub(crate) struct GcArguments {
     /// Give up the backend's last whole state, to make room. Until it has caught up, it alone may restore no consistent state.
     #[arg(long, requires_all = ["run", "backend"])]
     pub abandon_whole: bool,
+    /// Use the backend with these keys for this run, also if it has collect=0, and trim its journal. SOURCE is written as for auth=, such as file:/root/keys.
+    #[arg(long, value_name = "SOURCE", requires = "backend")]
+    pub auth: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -146,10 +149,10 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
 }
 
 pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
-    let GcArguments { target, backend, run, no_grace, abandon_whole } = arguments;
+    let GcArguments { target, backend, run, no_grace, abandon_whole, auth } = arguments;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let report =
-        target.call(&CollectGarbage { id: backend, run, no_grace, abandon_whole }, output)?;
+    let request = CollectGarbage { id: backend, run, no_grace, abandon_whole, auth };
+    let report = target.call(&request, output)?;
     let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
     output.lines(&report, &lines);
     if abandon_whole {
@@ -179,7 +182,10 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
     }
     let has_deleted = |pass: &GcPass| matches!(pass, GcPass::Backend { collected, .. } if collected.deleted_blocks > 0);
     if report.locations.iter().any(has_deleted) {
-        output.note("a mount frees the space of replaced packs after an hour");
+        output.note(match request.auth {
+            Some(_) => "to free the space of replaced packs, run this again after an hour",
+            None => "a mount frees the space of replaced packs after an hour",
+        });
     }
     if !run && report.locations.iter().any(has_garbage) {
         output.note(

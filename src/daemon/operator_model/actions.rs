@@ -308,8 +308,13 @@ impl Model {
 
     fn collect(&mut self, folder: usize) -> String {
         self.with_volume(folder, |volume, _, _| {
-            let request =
-                CollectGarbage { id: None, run: true, no_grace: true, abandon_whole: false };
+            let request = CollectGarbage {
+                id: None,
+                run: true,
+                no_grace: true,
+                abandon_whole: false,
+                auth: None,
+            };
             let report = gc::gc(volume, &request, &mut |_| {}).unwrap();
             let deleted_blocks = |pass: &GcPass| match pass {
                 GcPass::Failed { .. } => None,

@@ -21,6 +21,9 @@ pub(crate) struct CollectGarbage {
     /// Ends the last whole state of the backend `id`, so that its data can be deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub abandon_whole: bool,
+    /// The source of the keys with which this run uses the backend `id`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auth: Option<String>,
 }
 
 impl Request for CollectGarbage {
@@ -33,6 +36,9 @@ impl Request for CollectGarbage {
         }
         if self.abandon_whole && (!self.run || self.id.is_none()) {
             return Err(usage("--abandon-whole requires --run and --backend"));
+        }
+        if self.auth.is_some() && self.id.is_none() {
+            return Err(usage("--auth requires --backend"));
         }
         Ok(())
     }

@@ -322,6 +322,22 @@ impl Registry {
         entry.take(backend, (&self.fleet, &mut *fleet), now);
     }
 
+    /// Replaces a backend's handle, and keeps its URL. Without a new handle, a probe opens one.
+    pub(crate) fn replace_handle(
+        &self,
+        id: &BackendId,
+        backend: Result<Arc<dyn Backend>, BackendError>,
+    ) {
+        let backend = self.admit(id, backend);
+        let mut entries = self.entries.write();
+        let Some(entry) = entries.get_mut(id) else { return };
+        entry.backend = None;
+        entry.paced = None;
+
+        self.activity.note();
+        entry.take(backend, (&self.fleet, &mut *self.fleet.write()), self.clock.now());
+    }
+
     /// Applies the upload limits that the timetables set now. Returns whether one has changed.
     pub(crate) fn follow_timetables(&self) -> bool {
         let mut has_changed = false;

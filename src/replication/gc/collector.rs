@@ -94,6 +94,14 @@ pub enum CollectMode {
     Delete(Duration),
 }
 
+/// Whether a pass obeys a backend's `collect=0`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CollectSetting {
+    Obey,
+    /// The owner has supplied keys for this pass, where the usual ones cannot delete.
+    Ignore,
+}
+
 /// Collects garbage on backends.
 pub struct BackendCollector {
     pub(super) shared: Arc<Shared>,
@@ -111,7 +119,8 @@ pub(super) struct Pass<'p> {
     pub(super) tracker: &'p Tracker,
     pub(super) checkpointer: &'p Checkpointer,
     pub(super) progress: &'p dyn Fn(&Collected),
-    volume: VolumeId,
+    pub(super) volume: VolumeId,
+    setting: CollectSetting,
 }
 
 impl BackendCollector {
@@ -134,7 +143,7 @@ impl BackendCollector {
     /// lost, or `ShuttingDown`. A backend error, a metadata error or an unreadable node also ends
     /// the pass, and nothing more is deleted.
     pub fn collect(&self, id: &BackendId, mode: CollectMode) -> Result<Collected> {
-        self.collect_with_progress(id, mode, &|_| ())
+        self.collect_with_progress(id, mode, CollectSetting::Obey, &|_| ())
     }
 
     /// Like [`BackendCollector::collect`]. Passes the counts so far to `progress` after each page
@@ -143,9 +152,10 @@ impl BackendCollector {
         &self,
         id: &BackendId,
         mode: CollectMode,
+        setting: CollectSetting,
         progress: &dyn Fn(&Collected),
     ) -> Result<Collected> {
-        let result = self.run_pass(id, mode, progress);
+        let result = self.run_pass(id, mode, setting, progress);
         if matches!(mode, CollectMode::Delete(_)) {
             self.shared.registry.upkeep.note(id, Topic::Collection, &result);
         }
@@ -156,6 +166,7 @@ impl BackendCollector {
         &self,
         id: &BackendId,
         mode: CollectMode,
+        setting: CollectSetting,
         progress: &dyn Fn(&Collected),
     ) -> Result<Collected> {
         let shared = &*self.shared;
@@ -173,12 +184,14 @@ impl BackendCollector {
             checkpointer: &self.checkpointer,
             progress,
             volume: self.volume,
+            setting,
         };
         // A backend that was just added has to be reconciled first.
         self.checkpointer.serve_backends();
         pass.refuse(mode)?;
         fetch_missing_roots(shared)?;
         if matches!(mode, CollectMode::Delete(_)) {
+            pass.delete_old_names()?;
             pass.end_old_whole_points()?;
         }
         let _watch = tracker.watch().ok_or_else(|| no("another GC pass is running there"))?;
@@ -248,11 +261,11 @@ impl BackendCollector {
 }
 
 impl Pass<'_> {
-    fn source(&self) -> Source<'_> {
+    pub(super) fn source(&self) -> Source<'_> {
         Source { backend: &self.backend, bridge: &self.shared.calls.bridge }
     }
 
-    fn refusal(&self, reason: impl Into<String>) -> ReplicationError {
+    pub(super) fn refusal(&self, reason: impl Into<String>) -> ReplicationError {
         ReplicationError::NotCollected { id: self.id.clone(), reason: reason.into() }
     }
 
@@ -290,7 +303,7 @@ impl Pass<'_> {
             let fleet = self.shared.registry.fleet().read();
             fleet.get(self.id).is_some_and(|member| !member.settings.collect)
         };
-        if others_write {
+        if others_write && self.setting == CollectSetting::Obey {
             return Err(self.refusal("its URL sets `collect=0`"));
         }
         if !can.list || !can.delete {

@@ -25,10 +25,12 @@ mod lost_files;
 mod maintain;
 mod mark;
 mod nodes;
+mod old_names;
 mod reencrypt;
 mod sweep;
 pub(super) mod tracker;
 
 pub use self::mark::Mark;
 
+pub(crate) use self::collector::CollectSetting;
 pub use self::collector::{BackendCollector, CollectMode, Collected};

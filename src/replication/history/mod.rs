@@ -21,7 +21,7 @@ pub(crate) use self::conflicts::{Conflict, Conflicts};
 pub(super) use self::heads::volume_of;
 pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
 pub(super) use self::names::{
-    is_second_name, manifest_name, manifest_names, manifest_prefix, second_name,
+    is_second_name, manifest_name, manifest_names, manifest_prefix, older_names, second_name,
 };
 pub(crate) use self::tombstone::{BackendList, Tombstone};
 use super::checkpoint::local_manifests::{newest_local, newest_number};

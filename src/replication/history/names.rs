@@ -60,6 +60,24 @@ pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<
     manifests.into_iter().collect()
 }
 
+/// Returns both names of each manifest that is older than the `kept` newest.
+pub(crate) fn older_names<'n>(
+    volume: &VolumeId,
+    names: &'n [(String, Cid)],
+    kept: usize,
+) -> Vec<&'n str> {
+    let manifests = manifest_names(volume, names);
+    let Some((newest_old, _)) = manifests.iter().rev().nth(kept) else { return Vec::new() };
+
+    let prefix = manifest_prefix(volume);
+    let is_old = |name: &&str| {
+        parse(&prefix, name).is_some_and(|(sequence, rest)| {
+            sequence <= *newest_old && (rest.is_empty() || rest.starts_with(SECOND))
+        })
+    };
+    names.iter().map(|(name, _)| name.as_str()).filter(is_old).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

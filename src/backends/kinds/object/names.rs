@@ -1,6 +1,6 @@
 //! Stores the names of an object store backend, one small object per name.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ListOptions, WriteOptions};
@@ -18,6 +18,12 @@ const NAMES: &str = "names/";
 const OBJECT_MAX: u64 = 4096;
 /// Maximum number of names in one listing. Each volume keeps a few dozen.
 const NAMES_MAX: usize = 100_000;
+/// The starts of the names that form a *series*: a number of 20 digits follows, and the highest counts.
+const SERIES: [&str; 2] = ["/manifest-", "/life-"];
+const SERIES_DIGITS: usize = 20;
+/// A listing has only this many names of a series. With keys that cannot delete, a series grows
+/// without end, and each name would cost a request.
+const LISTED_OF_SERIES: usize = 256;
 /// Maximum number of entries in the [`NameCache`].
 const NAME_CACHE_MAX: usize = 4096;
 
@@ -39,6 +45,40 @@ impl NameCache {
         }
         known.insert(name.to_owned(), (tag, cid));
     }
+}
+
+/// The names of one listing, with their version tags.
+#[derive(Default)]
+struct Listing {
+    single: Vec<(String, String)>,
+    series: HashMap<String, BTreeMap<String, String>>,
+    len: usize,
+}
+
+impl Listing {
+    fn add(&mut self, name: &str, tag: String) {
+        self.len += 1;
+        let Some(start) = series_of(name) else { return self.single.push((name.to_owned(), tag)) };
+
+        let series = self.series.entry(start.to_owned()).or_default();
+        series.insert(name.to_owned(), tag);
+        if series.len() > LISTED_OF_SERIES {
+            series.pop_first();
+            self.len -= 1;
+        }
+    }
+
+    fn into_names(self) -> impl Iterator<Item = (String, String)> {
+        self.single.into_iter().chain(self.series.into_values().flatten())
+    }
+}
+
+/// Returns the part of a name before its number, if it belongs to a series.
+fn series_of(name: &str) -> Option<&str> {
+    let end = SERIES.iter().find_map(|word| Some(name.rfind(word)? + word.len()))?;
+    let number = name.get(end..end + SERIES_DIGITS)?;
+    let is_series = name.starts_with("volumes/") && number.bytes().all(|b| b.is_ascii_digit());
+    is_series.then(|| &name[..end])
 }
 
 impl Bucket {
@@ -103,14 +143,15 @@ impl Bucket {
         Ok(Some(check::name_value(&data)))
     }
 
-    /// Returns the names that start with `prefix`, sorted.
+    /// Returns the names that start with `prefix`, sorted. Of a long series, it returns the last.
     pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
         let at = if folder.is_empty() { NAMES.to_owned() } else { format!("{NAMES}{folder}/") };
         let options = ListOptions { recursive: true, ..ListOptions::default() };
         let mut lister = self.store.small.lister_options(&at, options).await.map_err(fail)?;
-        let (mut listed, mut oversized) = (Vec::new(), Vec::new());
+        let mut listed = Listing::default();
+        let mut oversized = Vec::new();
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             let name = entry.path().strip_prefix(NAMES).unwrap_or_default();
             let is_empty = entry.metadata().content_length() == 0;
@@ -127,16 +168,16 @@ impl Bucket {
                 oversized.push((name.to_owned(), cid::of_nothing()));
                 continue;
             }
-            if listed.len() + oversized.len() >= NAMES_MAX {
+            if listed.len + oversized.len() >= NAMES_MAX {
                 let location = &self.store.about.location;
                 let message =
                     format!("{location} has more than {NAMES_MAX} names under `{prefix}`");
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
             let tag = self.store.tags.of(entry.metadata()).unwrap_or_default();
-            listed.push((name.to_owned(), tag));
+            listed.add(name, tag);
         }
-        let reads = listed.into_iter().map(|(name, tag)| async move {
+        let reads = listed.into_names().map(|(name, tag)| async move {
             if let Some(cid) = self.known.get(&name, &tag).filter(|_| !tag.is_empty()) {
                 return Ok(Some((name, cid)));
             }
@@ -180,4 +221,28 @@ enum Replaced {
     Done,
     /// No tag to make the write conditional on: the name was deleted, or the store has no tags.
     NoTag,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listing_keeps_the_end_of_each_series_and_all_other_names() {
+        let mut listing = Listing::default();
+        for number in (0..1000).rev() {
+            for start in ["a/manifest", "b/manifest", "a/life", "a/events"] {
+                listing.add(&format!("volumes/{start}-{number:020}"), String::new());
+            }
+        }
+        assert_eq!(listing.len, 3 * LISTED_OF_SERIES + 1000);
+
+        let names: Vec<String> = listing.into_names().map(|(name, _)| name).collect();
+        let has = |start: &str, number: usize| names.contains(&format!("{start}-{number:020}"));
+        assert!(has("volumes/a/events", 0));
+        for start in ["volumes/a/manifest", "volumes/b/manifest", "volumes/a/life"] {
+            assert!(has(start, 999) && has(start, 1000 - LISTED_OF_SERIES));
+            assert!(!has(start, 999 - LISTED_OF_SERIES));
+        }
+    }
 }

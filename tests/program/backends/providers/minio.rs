@@ -19,7 +19,7 @@ struct Minio<'w> {
 }
 
 /// Returns the text of each element called `name`.
-fn elements<'x>(xml: &'x str, name: &str) -> Vec<&'x str> {
+pub(super) fn elements<'x>(xml: &'x str, name: &str) -> Vec<&'x str> {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&open).skip(1).filter_map(|rest| Some(rest.split_once(&close)?.0)).collect()
 }

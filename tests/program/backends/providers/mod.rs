@@ -3,6 +3,7 @@
 
 mod drive;
 mod filecoin;
+mod least_permissions;
 mod minio;
 mod old_kubo;
 mod quirks;

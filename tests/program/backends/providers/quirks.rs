@@ -253,26 +253,6 @@ fn recovery_stops_at_archived_objects_and_succeeds_once_they_thaw() {
 }
 
 #[test]
-fn keys_that_cannot_delete_serve_a_backend_and_backups() {
-    let world = World::mountable();
-    let server = s3(&world);
-    let proxy = Quirks::start(&world, server.port(), "no-deletes");
-    let url = server.url_by(proxy.fake.port(), "p", "&collect=0");
-    let volume = world.volume_on(&[url], "min=2,target=2,on_degraded=fail");
-    let mount = volume.mount();
-    for n in 0..12 {
-        mount.try_write(n).unwrap();
-        volume.cairn(&["checkpoint", "--now"]).ok();
-    }
-
-    let target = server.url_by(proxy.fake.port(), "backups", "");
-    for _ in 0..2 {
-        volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
-    }
-    assert!(proxy.requests().contains("-released 200"));
-}
-
-#[test]
 fn azure_directories_are_not_taken_for_names() {
     let world = World::mountable();
     let azure = Cloud::start(&world, CloudKind::Azure);

@@ -1,0 +1,65 @@
+//! Uses a backend with other keys for one command. Its usual keys then need no right to delete.
+//!
+//! Only the open handle changes. The source of those keys reaches no file, event or other node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::membership::wrap_backend;
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_of};
+use crate::types::BackendId;
+use crate::types::error::{Result, failed, not_found, usage};
+use crate::volume::Volume;
+use crate::volume::backend::connect::open_backend;
+
+/// The kinds whose keys can lack the right to delete. On an IPFS node, `collect=0` protects the blocks
+/// of other programs.
+const KINDS: [&str; 4] = ["s3", "azblob", "gcs", "webdav"];
+
+/// Returns `spec` with the keys of `source` in place of its own.
+pub(crate) fn with_keys_of(spec: &BackendSpec, source: &str) -> Result<BackendSpec> {
+    if !KINDS.contains(&kind_of(&spec.url)) {
+        return Err(usage("--auth applies only to S3, Azure, GCS and WebDAV backends"));
+    }
+    if source.trim().is_empty() {
+        return Err(usage("--auth needs a source, such as file:/home/me/keys"));
+    }
+
+    let setting = BTreeMap::from([("auth".to_owned(), source.to_owned())]);
+    spec.without("profile").with(&setting).map_err(usage)
+}
+
+fn open(volume: &Volume, spec: &BackendSpec) -> Result<Arc<dyn Backend>, BackendError> {
+    let opened = open_backend(spec, &volume.dir, None, false)
+        .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
+    Ok(wrap_backend(volume, opened?, spec))
+}
+
+/// While this exists, the backend is used with the other keys.
+pub(crate) struct OtherKeys<'v> {
+    volume: &'v Volume,
+    id: &'v BackendId,
+}
+
+impl<'v> OtherKeys<'v> {
+    pub fn install(volume: &'v Volume, id: &'v BackendId, source: &str) -> Result<Self> {
+        let spec = volume.registry.spec_of(id);
+        let spec = spec.ok_or_else(|| not_found(format!("`{id}` is not a backend")))?;
+        let opened = open(volume, &with_keys_of(&spec, source)?).map_err(|error| {
+            failed(error).after(&format!("cannot open backend \"{id}\" with the keys of --auth"))
+        })?;
+
+        volume.registry.replace_handle(id, Ok(opened));
+        Ok(Self { volume, id })
+    }
+}
+
+impl Drop for OtherKeys<'_> {
+    fn drop(&mut self) {
+        let registry = &self.volume.registry;
+        let _membership_lock = registry.arrange();
+        if let Some(spec) = registry.spec_of(self.id) {
+            registry.replace_handle(self.id, open(self.volume, &spec));
+        }
+    }
+}

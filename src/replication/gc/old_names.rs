@@ -1,0 +1,38 @@
+//! Deletes the names of manifests that have piled up while the backend's keys could not delete.
+//!
+//! A listing shows only the newest of so many. A pass would not mark the manifests of the others, so
+//! those names must go first.
+
+use futures_util::future::try_join_all;
+
+use super::collector::Pass;
+use crate::replication::error::Result;
+use crate::replication::history::{manifest_prefix, older_names};
+
+/// More than a publisher keeps, so that a pass usually finds nothing to do.
+const KEPT_MANIFESTS: usize = 32;
+const CONCURRENT_DELETIONS: usize = 16;
+
+impl Pass<'_> {
+    pub(super) fn delete_old_names(&self) -> Result<()> {
+        let source = self.source();
+        let mut previous = Vec::new();
+        loop {
+            let listed = source.call(self.backend.names(&manifest_prefix(&self.volume)))?;
+            let old = older_names(&self.volume, &listed, KEPT_MANIFESTS);
+            if old.is_empty() {
+                return Ok(());
+            }
+            if listed == previous {
+                return Err(self.refusal("it still lists the checkpoints that were deleted"));
+            }
+
+            for batch in old.chunks(CONCURRENT_DELETIONS) {
+                self.check_running()?;
+                source
+                    .call(try_join_all(batch.iter().map(|name| self.backend.delete_name(name))))?;
+            }
+            previous = listed;
+        }
+    }
+}
