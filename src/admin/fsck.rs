@@ -12,7 +12,7 @@ use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::{Cid, counted, grouped};
+use crate::types::{Cid, Suggestion, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
 
@@ -76,7 +76,16 @@ impl Report {
 
 impl Operation for Fsck {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<FsckReport> {
-        fsck(volume, &self, progress)
+        let report = fsck(volume, &self, progress);
+        // The check may have failed at that damage, or not have read that part.
+        match volume.namespace.engine().damage() {
+            Some(damage) if !(self.repair && volume.is_served()) => {
+                let repair = Suggestion::cairn("fsck --repair").on(&volume.dir);
+                Err(Error::new(ErrorCode::Damaged, format!("the metadata is damaged: {damage}"))
+                    .with_hint(format!("unmount the volume, and run {repair}")))
+            }
+            _ => report,
+        }
     }
 }
 

@@ -51,6 +51,7 @@ pub(crate) use self::database::Database;
 pub use self::engine::embedded::EmbeddedEngine;
 #[cfg(any(test, fuzzing))]
 pub use self::engine::embedded::fuzz_log;
+pub(crate) use self::engine::embedded::redo::{Redone, redo_log};
 pub use self::engine::memory::{MemoryEngine, MemoryState};
 pub use self::engine::traits::{Commit, Engine, Reader, Transaction, transact};
 pub use self::error::MetadataError;

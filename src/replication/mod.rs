@@ -56,6 +56,7 @@ pub(crate) use self::checkpoint::checkpointer::Session;
 pub use self::checkpoint::checkpointer::{CheckpointStatus, Checkpointer, CheckpointerOptions};
 pub(crate) use self::checkpoint::event_files::load_checkpoint_events;
 pub use self::checkpoint::event_files::{EventFiles, recover_events, repair_event_file};
+pub(crate) use self::checkpoint::local_manifests::newest_loadable;
 pub(crate) use self::checkpoint::transfer::is_damage;
 pub use self::error::ReplicationError;
 pub use self::fetch::fetcher::Wanted;

@@ -4,6 +4,8 @@
 //! metadata. The new files are built in `rebuild/`. The file `rebuild/ready` is the commit point:
 //! without it the next open discards them, and with it the next open moves them into place.
 
+pub(crate) mod repair;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -12,24 +14,22 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::identity::{Identity, Lock};
 use super::recovery::whole;
 use crate::backends::BackendSpec;
 use crate::config::{Config, Settings};
-use crate::content::{Profile, inline_block, is_self_contained};
+use crate::content::is_self_contained;
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{
-    ContentRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError,
-    Namespace, Note,
+    ContentRecord, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError, Namespace, Note,
 };
 use crate::replication::{
     BackendNote, BlockCheck, Conflict, Head, KeptPaths, LocalHistory, Recovered, ReplicationError,
-    Survey, Unsent, Version, is_damage, load_checkpoint_events, load_head, newest_local_head,
-    recover_events, remove_unsent,
+    Survey, Unsent, Version, is_damage, load_head, newest_local_head, recover_events,
+    remove_unsent,
 };
 use crate::runtime::{Clock, SystemClock, failpoint, if_exists, replace_file};
-use crate::store::{BlockIndex, copy_index, reindex};
-use crate::types::error::{Result, damaged, failed};
+use crate::store::{BlockIndex, copy_index};
+use crate::types::error::{Result, failed};
 use crate::types::{BackendId, Cid};
 use crate::vfs::EngineIndex;
 
@@ -300,102 +300,6 @@ pub(crate) fn switch(
     stage.adopt_settings((dir, old.0), &recovered, survey)?;
     stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")?;
     Ok(recovered.unsent)
-}
-
-/// What [`check_tables`] has found.
-pub(crate) enum Tables {
-    Intact,
-    /// Only the block index was damaged. This says how it was rebuilt.
-    Repaired(String),
-    /// It takes [`repair_metadata`].
-    Damaged,
-}
-
-/// Reads all metadata, and rebuilds a damaged block index from the block store, which loses nothing.
-///
-/// # Errors
-/// `Busy` if the volume is in use.
-pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
-    let profile: Profile = Identity::load(dir)?.profile.parse().map_err(failed)?;
-    let _lock = Lock::take(dir)?;
-    finish(dir)?;
-    let meta = dir.join("meta");
-    // Opening the volume reports metadata that is missing or does not open.
-    let Some(Ok(old)) = meta.is_dir().then(|| EmbeddedEngine::open(&meta, ENGINE_CACHE)) else {
-        return Ok(Tables::Intact);
-    };
-    if !old.are_rows_intact().map_err(failed)? {
-        return Ok(Tables::Damaged);
-    }
-    if old.is_block_index_intact().map_err(failed)? {
-        return Ok(Tables::Intact);
-    }
-
-    let stage = dir.join(STAGE);
-    fs::create_dir(&stage).and_then(|()| fs::write(stage.join(SAME_TREE), "")).map_err(failed)?;
-    let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE).map_err(failed)?;
-    old.copy_rows(&new).map_err(failed)?;
-    let index = EngineIndex { engine: Arc::new(new) };
-    reindex(&dir.join("store"), u64::from(profile.chunk_size), &index).map_err(failed)?;
-    index.engine.persist().map_err(failed)?;
-    drop((old, index));
-
-    File::open(&stage).and_then(sync_filesystem).map_err(failed)?;
-    replace_file(&stage.join(READY), b"", 0o600).map_err(failed)?;
-    finish(dir)?;
-    Ok(Tables::Repaired("rebuilt the damaged index of local blocks; no change is lost".into()))
-}
-
-/// Rebuilds damaged metadata from the folder's own newest checkpoint and block store, without a
-/// backend. Returns a description of what was done.
-///
-/// # Errors
-/// `Busy` if the volume is in use; `Damaged` if it has no intact checkpoint.
-pub(crate) fn repair_metadata(dir: &Path) -> Result<String> {
-    let identity = Identity::load(dir)?;
-    let _lock = Lock::take(dir)?;
-    finish(dir)?;
-    let checkpoints = dir.join("checkpoints");
-    let unrepairable = |reason: String| {
-        damaged(format!(
-            "cannot rebuild the metadata: {reason}\nhint: run `cairn recover --from BACKEND` into a new folder"
-        ))
-    };
-    let head = newest_local_head(&checkpoints).map_err(|error| unrepairable(error.to_string()))?;
-    let head = head.ok_or_else(|| unrepairable("the folder has no intact checkpoint".into()))?;
-    let profile: Profile = identity.profile.parse().map_err(failed)?;
-    let stage = Stage::create(dir)?;
-    let rebuilt = (|| {
-        let new = &stage.namespace;
-        load_head(&head, (new, &checkpoints), true)?;
-        load_checkpoint_events(&head.manifest, &checkpoints, 0, new)?;
-        let index = index_of(new);
-        reindex(&dir.join("store"), u64::from(profile.chunk_size), &index)?;
-        let mut failure = None;
-        new.update_all_contents(&mut |root, record, _| match index.get(root) {
-            Ok(None) if inline_block(root).is_none() => {
-                let local = record.copies.iter_mut().filter(|copy| copy.backend.is_local());
-                local.for_each(|copy| copy.state = CopyState::Lost);
-            }
-            Ok(_) => {}
-            Err(error) => failure = Some(error),
-        })?;
-        Ok::<_, ReplicationError>(failure.map_or(Ok(()), Err)?)
-    })();
-    if let Err(error) = rebuilt {
-        stage.discard()?;
-        return Err(unrepairable(error.to_string()));
-    }
-    let kept = format!("damaged-{}", SystemClock.now().as_nanos() / 1_000_000);
-    let done = format!(
-        "rebuilt the metadata from checkpoint {} of {}; changes after that time are lost, and the \
-         damaged files are in {}",
-        head.manifest.sequence,
-        humantime::format_rfc3339_seconds(head.manifest.created.to_system()),
-        dir.join(&kept).display()
-    );
-    stage.commit(&done, &kept)?;
-    finish(dir).map(|()| done)
 }
 
 const ENGINE_CACHE: u64 = 64 << 20;

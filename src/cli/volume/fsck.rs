@@ -7,7 +7,7 @@ use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::types::error::{ErrorCode, Result};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::identity::Lock;
-use crate::volume::rebuild::{Tables, check_tables, repair_metadata};
+use crate::volume::rebuild::repair::{Rebuilt, Tables, check_tables, repair_metadata};
 use crate::volume::startup::Intent;
 
 /// Number of repaired problems that are listed.
@@ -17,13 +17,16 @@ pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Out
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let rebuilt = if repair { rebuild_if_damaged(&target, output)? } else { None };
     let request = Fsck { repair, deep: deep || rebuilt.is_some() };
+    let may_lack_files = rebuilt.as_ref().is_some_and(|rebuilt| rebuilt.may_lack_files);
+    let rebuilt = rebuilt.map(|rebuilt| rebuilt.description);
+
     let report = FsckReport { rebuilt, ..target.call(&request, output)? };
-    output.lines(&report, &describe(&report, &target));
+    output.lines(&report, &describe(&report, &target, may_lack_files));
     Ok(())
 }
 
 /// Describes a check that left no problem unrepaired.
-fn describe(report: &FsckReport, target: &Target) -> Vec<String> {
+fn describe(report: &FsckReport, target: &Target, may_lack_files: bool) -> Vec<String> {
     let mut lines = vec![match (report.problems, report.deep) {
         (0, true) => "No problems found. Every local block matches its hash.".to_owned(),
         (0, false) => "No problems found. Use --deep to also hash every local block.".to_owned(),
@@ -34,20 +37,26 @@ fn describe(report: &FsckReport, target: &Target) -> Vec<String> {
         lines.push(format!("  (only the first {SHOWN_PROBLEMS} are shown)"));
     }
     lines.extend(report.reclaimable_bytes.filter(|bytes| *bytes > 0).map(|bytes| {
+        if may_lack_files {
+            return format!(
+                "{} of local data belongs to no file, and may be that of lost changes. A mount \
+                 deletes it in time, so copy the volume's directory first if you need it.",
+                ByteSize(bytes)
+            );
+        }
         let gc = Suggestion::cairn("gc --run").on(target.volume());
         format!("{} of local data is unreferenced; {gc} frees it.", ByteSize(bytes))
     }));
     lines
 }
 
-/// Rebuilds the metadata of an unmounted volume if it is damaged. Returns a description of
-/// the rebuild.
-fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<String>> {
+/// Rebuilds the metadata of an unmounted volume if it is damaged.
+fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<Rebuilt>> {
     if Lock::is_held(target.volume()) {
         return Ok(None);
     }
-    let description = match check_tables(target.volume())? {
-        Tables::Repaired(description) => description,
+    let rebuilt = match check_tables(target.volume())? {
+        Tables::Repaired(description) => Rebuilt { description, may_lack_files: false },
         Tables::Damaged => repair_metadata(target.volume())?,
         Tables::Intact => match target.open(Intent::Inspect) {
             Ok(volume) => return Ok(volume.close().map(|()| None)?),
@@ -55,6 +64,6 @@ fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<String>
             Err(failure) => return Err(failure),
         },
     };
-    output.note(&description);
-    Ok(Some(description))
+    output.note(&rebuilt.description);
+    Ok(Some(rebuilt))
 }

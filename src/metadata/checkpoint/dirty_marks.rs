@@ -272,6 +272,28 @@ impl DirtyMarks {
         })
     }
 
+    /// If no row has changed since the last checkpoint, lets the engine's log show that. A repair can
+    /// then apply the log to that checkpoint (`redo_log`). Call it before the session's first change.
+    pub fn anchor_log(&self) -> Result<()> {
+        let taken = self.taken.lock().epoch;
+        if next_epoch(self.db.snapshot()?.as_ref(), taken)?.is_some() {
+            return Ok(());
+        }
+
+        let anchored = self.db.run(|tx| {
+            for key in [keys::CHECKPOINT, keys::MARKS_TAKEN] {
+                let value = tx.get::<u64>(key)?.unwrap_or(0);
+                tx.inner.put(key, &encode(&value));
+            }
+            Ok(())
+        });
+        match anchored {
+            // A full volume must still mount.
+            Err(MetadataError::NoSpace) => Ok(()),
+            anchored => anchored,
+        }
+    }
+
     pub fn noted_checkpoint(&self) -> Result<u64> {
         Ok(self.db.row(keys::CHECKPOINT)?.unwrap_or(0))
     }

@@ -2,12 +2,14 @@
 
 mod bulk;
 mod conflicts;
+mod damage_note;
 mod errors;
 mod expiry;
 mod external_sort;
 mod free_space;
 mod legacy_journal;
 mod lsm_tree;
+pub(in crate::metadata) mod redo;
 mod salvage;
 mod versioned_rows;
 mod wal;
@@ -193,7 +195,7 @@ impl Engine for EmbeddedEngine {
     }
 
     fn damage(&self) -> Option<String> {
-        self.tree.damage.get().cloned()
+        self.tree.damage.get()
     }
 
     fn admit(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::backends::{Condition, Notice, Topic};
+use crate::backends::{Notice, Topic};
 use crate::replication::error::ReplicationError;
 use crate::types::BackendId;
 
@@ -23,10 +23,6 @@ impl UpkeepFailures {
                 let (count, cause) = all.entry(key).or_default();
                 *count = count.saturating_add(1);
                 cause.clone_from(&error.message);
-                if Condition::DeletionRefused.is_cause_of(error) {
-                    let gc = format!("cairn gc --run --backend {id} --auth SOURCE");
-                    *cause = format!("{cause}; `{gc}` frees the space with keys that can delete");
-                }
             }
             Err(_) => {}
         }

@@ -234,6 +234,9 @@ impl Checkpointer {
             registry.expect_marker(&spec.id, note.marker);
             state.peers.insert(spec.id, Peer { note, ..Peer::default() });
         }
+        if registry.access() == BackendAccess::Write {
+            namespace.marks.anchor_log()?;
+        }
         if registry.access() == BackendAccess::Write && !registry.is_empty() {
             namespace.notes.write(&Note::LastSession, &session.ownership.session())?;
             namespace.engine().persist()?;

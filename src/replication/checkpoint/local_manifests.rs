@@ -3,10 +3,13 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use super::transfer::has_content;
 use crate::content::{Profile, import_file};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::{BaseEntry, FileEntry, Manifest, WrittenFile};
 use crate::replication::error::{ReplicationError, Result};
+use crate::replication::history::Head;
+use crate::replication::policy::Policy;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
 
@@ -19,13 +22,8 @@ const KEPT_FILES: usize = 256;
 /// This forces the next write to be a base, so no row recorded only in the damaged checkpoint is
 /// lost.
 pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
-    let mut names: Vec<PathBuf> = fs::read_dir(dir)?
-        .map(|entry| entry.map(|entry| entry.path()))
-        .collect::<Result<_, _>>()?;
-    names.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
-    names.sort();
     let mut damaged: Option<u64> = None;
-    for path in names.into_iter().rev() {
+    for path in newest_first(dir)? {
         let bytes = fs::read(&path)?;
         match Manifest::decode(&bytes) {
             Ok(manifest) => {
@@ -47,6 +45,42 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
                 tracing::warn!(%error, path = %path.display(), "a manifest is damaged; the next checkpoint will be a full base");
                 damaged = damaged.max(number_of(&path));
             }
+        }
+    }
+    Ok(None)
+}
+
+fn newest_first(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut names: Vec<PathBuf> = fs::read_dir(dir)?
+        .map(|entry| entry.map(|entry| entry.path()))
+        .collect::<Result<_, _>>()?;
+    names.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
+    names.sort_by(|a, b| b.cmp(a));
+    Ok(names)
+}
+
+/// Returns the newest local checkpoint that can be loaded, and the paths of the manifests after it.
+pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Head, Vec<PathBuf>)>> {
+    let is_intact = |file: &FileEntry| {
+        file.cid.parse().is_ok_and(|root| has_content(&dir.join(Manifest::local_name(file)), &root))
+    };
+    let is_loadable = |manifest: &Manifest| {
+        !manifest.base.files.is_empty()
+            && manifest.policy.parse::<Policy>().is_ok()
+            && is_whole(dir, manifest)
+            && manifest.deltas.iter().all(is_intact)
+    };
+
+    let mut skipped = Vec::new();
+    for path in newest_first(dir)? {
+        let bytes = match fs::read(&path) {
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => Vec::new(),
+            read => read?,
+        };
+        match Head::decode(bytes.into()) {
+            Ok(head) if is_loadable(&head.manifest) => return Ok(Some((head, skipped))),
+            Err(error @ MetadataError::TooNew { .. }) => return Err(error.into()),
+            _ => skipped.push(path),
         }
     }
     Ok(None)

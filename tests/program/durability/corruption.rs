@@ -515,6 +515,8 @@ fn damaged_block_index_is_reported_and_rebuilt_without_loss() {
     assert!(volume.conditions().contains(&"metadata_damaged".to_owned()));
     wait_until("the alarm is raised", || volume.alarm("metadata_damaged").is_some());
     mount.kill();
+    assert!(volume.conditions().contains(&"metadata_damaged".to_owned()));
+    volume.cairn(&["fsck"]).fails(6, &["--repair"]);
 
     volume.cairn(&["fsck", "--repair"]).fails(0, &["no change is lost"]);
     let mount = volume.mount();

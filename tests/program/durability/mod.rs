@@ -3,6 +3,7 @@
 pub mod corruption;
 mod crash;
 mod damaged_backend;
+mod damaged_metadata;
 mod failpoints;
 mod journal;
 mod no_space;

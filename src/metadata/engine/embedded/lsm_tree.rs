@@ -8,14 +8,15 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fjall::{AbstractTree, Database, Keyspace, PersistMode, Readable, Snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use super::errors::{is_damage, open_error, storage_error};
+use super::damage_note::DamageNote;
+use super::errors::{io_error, is_damage, open_error, storage_error};
 use super::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 use super::wal::{Replayed, Wal};
 use crate::metadata::engine::row_buffer::{Row, rows_in};
@@ -43,8 +44,7 @@ pub(super) struct LsmTree {
     /// The block index: written in bulk, read by exact key.
     pub blocks: Keyspace,
     pub log: Wal,
-    /// The first damage that a read has met.
-    pub damage: OnceLock<String>,
+    pub damage: DamageNote,
     /// Newest first. The newest memtable receives commits.
     memtables: RwLock<Arc<VecDeque<Arc<Memtable>>>>,
     /// Size at which a memtable and its log file are sealed.
@@ -136,7 +136,7 @@ impl LsmTree {
         })?;
         let (memtables, sealed, changed) =
             (Arc::new(memtables).into(), sealed.into(), Condvar::new());
-        let damage = OnceLock::new();
+        let damage = DamageNote::load(dir).map_err(io_error)?;
         Ok(Self { database, rows, blocks, log, damage, memtables, memtable_bytes, sealed, changed })
     }
 
@@ -148,10 +148,11 @@ impl LsmTree {
         if !is_damage(error) {
             return storage_error(error);
         }
-        self.damage.get_or_init(|| error.to_string());
-        MetadataError::Storage(format!(
-            "a table is damaged ({error}); unmount, and run `cairn fsck --repair`"
-        ))
+        if self.damage.get().is_none() {
+            tracing::error!(%error, "a table of the local metadata is damaged");
+        }
+        self.damage.record("a part of a table cannot be read");
+        MetadataError::Storage("a table is damaged; unmount, and run `cairn fsck --repair`".into())
     }
 
     /// Returns the total size of all memtables, in bytes.

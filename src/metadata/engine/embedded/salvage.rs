@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::EmbeddedEngine;
+use super::errors::io_error;
 use super::lsm_tree::{LOG_KEY, is_block_index_key};
 use super::versioned_rows::Visit;
 use crate::metadata::engine::traits::{Commit, Engine, Reader};
@@ -35,6 +36,11 @@ impl EmbeddedEngine {
     /// Reads the block index, and returns whether that succeeds.
     pub(crate) fn is_block_index_intact(&self) -> Result<bool> {
         self.is_part_intact(true)
+    }
+
+    /// Ends the report of earlier damage, after everything was found intact.
+    pub(crate) fn forget_damage(&self) -> Result<()> {
+        self.tree.damage.clear().map_err(io_error)
     }
 
     /// Copies everything but the block index into the new engine `to`.

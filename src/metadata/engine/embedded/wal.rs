@@ -8,6 +8,7 @@
 
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
+pub(super) mod salvage;
 
 use std::fs::File;
 use std::io;

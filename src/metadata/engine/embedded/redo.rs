@@ -1,0 +1,84 @@
+//! Applies the log of a damaged engine to a tree that was loaded from a checkpoint.
+//!
+//! Commits hold whole rows, so repeating one that the checkpoint already has is harmless. The result is
+//! a state that the tree once had, provided that an unbroken run of commits begins before the
+//! checkpoint's snapshot and ends after it. The log shows both: a checkpoint notes its number before
+//! the snapshot, and clears the marks after it.
+
+use std::path::Path;
+
+use super::lsm_tree::{LOG_KEY, is_block_index_key};
+use super::wal::salvage::each_commit;
+use crate::metadata::engine::row_buffer::rows_in;
+use crate::metadata::engine::traits::Engine;
+use crate::metadata::error::Result;
+use crate::metadata::keys;
+use crate::metadata::records::decode;
+
+/// How much of the changes after a checkpoint [`redo_log`] has brought back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Redone {
+    /// The log does not reach back to the checkpoint.
+    Nothing,
+    /// Those before a damaged commit.
+    UpToDamage,
+    All,
+}
+
+/// What one unbroken run of commits shows about a checkpoint.
+#[derive(Default)]
+struct Run {
+    number: usize,
+    begins_before: bool,
+    has_noted_it: bool,
+}
+
+/// Returns the number of the last run that spans the snapshot of `checkpoint`, and of the last of all.
+fn spanning_run(dir: &Path, checkpoint: u64) -> Result<(Option<usize>, usize)> {
+    let mut run = Run::default();
+    let mut spanning = None;
+    each_commit(dir, &mut |number, rows| {
+        if number != run.number {
+            run = Run { number, ..Run::default() };
+        }
+
+        if let Some((key, Some(value))) = rows_in(rows).find(|(key, _)| *key == keys::CHECKPOINT) {
+            let noted: u64 = decode(key, value)?;
+            run.begins_before |= noted <= checkpoint;
+            run.has_noted_it |= noted >= checkpoint;
+        }
+        let clears_marks = rows_in(rows).any(|(key, _)| key == keys::MARKS_TAKEN);
+        if clears_marks && run.begins_before && run.has_noted_it {
+            spanning = Some(number);
+        }
+        Ok(())
+    })?;
+    Ok((spanning, run.number))
+}
+
+/// The block index is rebuilt from the store. The rows of staged bytes make sense only together with
+/// older ones, which no checkpoint has.
+fn is_redone(key: &[u8]) -> bool {
+    key != LOG_KEY && key.first() != Some(&keys::STAGED) && !is_block_index_key(key)
+}
+
+/// Repeats the commits of the log in `dir` on `engine`, which holds `checkpoint` and is not in use.
+pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Result<Redone> {
+    let (Some(spanning), last) = spanning_run(dir, checkpoint)? else { return Ok(Redone::Nothing) };
+
+    each_commit(dir, &mut |number, rows| {
+        if number != spanning {
+            return Ok(());
+        }
+        engine.admit()?;
+        let mut transaction = engine.begin()?;
+        for (key, value) in rows_in(rows).filter(|(key, _)| is_redone(key)) {
+            match value {
+                Some(value) => transaction.put(key, value),
+                None => transaction.delete(key),
+            }
+        }
+        transaction.commit()?.require()
+    })?;
+    Ok(if spanning == last { Redone::All } else { Redone::UpToDamage })
+}

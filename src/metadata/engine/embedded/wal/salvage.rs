@@ -1,0 +1,39 @@
+//! Reads what is intact in a log, without the tables and without changing it.
+
+use std::path::Path;
+
+use super::{list_file_starts, parse_record, path_of};
+use crate::metadata::engine::embedded::errors::io_error;
+use crate::metadata::error::Result;
+use crate::runtime::if_exists;
+
+/// Passes on the rows of each intact commit, with the number of gaps that precede it.
+pub(in crate::metadata::engine::embedded) fn each_commit(
+    dir: &Path,
+    visit: &mut dyn FnMut(usize, &[u8]) -> Result<()>,
+) -> Result<()> {
+    let starts = if_exists(list_file_starts(dir)).map_err(io_error)?.unwrap_or_default();
+    let mut gaps = 0;
+    let mut expected = None;
+    for start in starts {
+        let bytes = match std::fs::read(path_of(dir, start)) {
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => continue,
+            read => read.map_err(io_error)?,
+        };
+
+        // A record is valid only at its own position, so the search cannot mistake data for one.
+        let mut offset = 0;
+        while offset < bytes.len() {
+            let position = start + offset as u64;
+            let Some(record) = parse_record(&bytes[offset..], position, 0) else {
+                offset += 1;
+                continue;
+            };
+            gaps += usize::from(expected.is_some_and(|expected| expected != position));
+            visit(gaps, record.rows)?;
+            offset += record.len;
+            expected = Some(start + offset as u64);
+        }
+    }
+    Ok(())
+}

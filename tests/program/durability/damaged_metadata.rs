@@ -1,0 +1,73 @@
+//! `fsck --repair` keeps the files that only the damaged volume has.
+
+use std::fs;
+
+use super::corruption::{files, flip};
+use crate::support::{Volume, World, write_files};
+
+/// Leaves files 0 to 7, of which the last four are in no checkpoint, and metadata that does not open.
+fn crash_with_damage(volume: &Volume<'_>, is_log_flushed: bool) {
+    volume.set(&["checkpoint.delta_interval_s=3600"]);
+    let mount = volume.mount();
+    write_files(&mount.at, 0..4);
+    if is_log_flushed {
+        (0..3000).for_each(|n| fs::create_dir(mount.path(&format!("{n:200}"))).unwrap());
+        (0..3000).for_each(|n| fs::remove_dir(mount.path(&format!("{n:200}"))).unwrap());
+    }
+    mount.umount().ok();
+
+    let mount = volume.mount();
+    (4..9).for_each(|n| mount.try_write(n).unwrap());
+    fs::remove_file(mount.path("f8")).unwrap();
+    mount.try_write(7).unwrap();
+    mount.kill();
+    fs::write(volume.dir.join("meta/version"), "????").unwrap();
+}
+
+#[test]
+fn repair_keeps_the_changes_after_the_last_checkpoint() {
+    let all: Vec<usize> = (0..8).collect();
+    for (backends, is_log_flushed) in [(&[][..], false), (&[], true), (&["b"], false)] {
+        let world = World::mountable();
+        let volume = world.volume(backends, &format!("min={0},target={0}", 1 + backends.len()));
+        crash_with_damage(&volume, is_log_flushed);
+
+        volume.cairn(&["fsck", "--repair"]).fails(0, &["and the log after it"]);
+        volume.cairn(&["fsck", "--deep"]).ok();
+        let mount = volume.mount();
+        mount.assert_files(&all);
+        assert!(!volume.conditions().contains(&"conflict".to_owned()));
+        mount.umount().ok();
+
+        // The checkpoints have those changes too.
+        fs::remove_dir_all(volume.dir.join("meta")).unwrap();
+        volume.cairn(&["fsck", "--repair"]).ok();
+        volume.mount().assert_files(&all);
+        for backend in backends {
+            world.recover(backend, "recovered").0.mount().assert_files(&all);
+        }
+    }
+}
+
+#[test]
+fn repair_goes_past_a_damaged_checkpoint() {
+    for kind in ["/manifest-", "/delta-"] {
+        let world = World::mountable();
+        let volume = world.volume(&[], "min=1,target=1");
+        let mount = volume.mount();
+        for n in 0..3 {
+            mount.try_write(n).unwrap();
+            volume.cairn(&["checkpoint", "--now"]).ok();
+        }
+        mount.kill();
+        fs::write(volume.dir.join("meta/version"), "????").unwrap();
+        let written = files(&volume.dir.join("checkpoints"));
+        flip(written.iter().rfind(|path| path.to_str().unwrap().contains(kind)).unwrap());
+
+        volume.cairn(&["fsck", "--repair"]).ok();
+        volume.mount().assert_files(&[0, 1, 2]);
+        fs::remove_dir_all(volume.dir.join("meta")).unwrap();
+        volume.cairn(&["fsck", "--repair"]).ok();
+        volume.mount().assert_files(&[0, 1, 2]);
+    }
+}
