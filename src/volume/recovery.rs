@@ -331,12 +331,14 @@ fn load(
     backends.forget_dropped(&namespace).map_err(failed)?;
     let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
+    let lost_creations = loaded.lost_creations.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
     let mut losses = LossList::of_volume(dir);
     let (recovered, has_undone_acknowledged) =
         loaded.check_into(&namespace, &survey, &mut losses).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
-    let lost_changes = lost_changes.map(|inodes| outdated_files(&namespace, &inodes, &mut losses));
+    let lost_changes = lost_changes
+        .map(|inodes| lost_in_journal(&namespace, &inodes, &lost_creations, &mut losses));
     let lost_changes = lost_changes.transpose().map_err(failed)?;
     let removed_files = match recovered.unsent.missing.count {
         0 => 0,
@@ -447,13 +449,19 @@ fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataE
     BlockCheck::remaining_files(namespace)
 }
 
-/// Returns the paths of those `inodes` that are regular files in the tree.
-fn outdated_files(
+/// Returns the paths in `created`, and of those `inodes` that are regular files in the tree.
+fn lost_in_journal(
     namespace: &Namespace,
     inodes: &BTreeSet<Ino>,
+    created: &[Vec<u8>],
     losses: &mut LossList,
 ) -> Result<NamedFiles, MetadataError> {
     let mut files = NamedFiles::default();
+    for path in created {
+        files.add_path(path);
+        losses.add_path(Loss::Removed, path)?;
+    }
+
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         if entry.kind == FileKind::File && inodes.contains(&entry.ino) {
             files.add(namespace, parent, name)?;

@@ -236,8 +236,8 @@ fn report(recovery: &Recovery, dir: &Path) {
     }
     if let Some(NamedFiles { count, paths }) = &recovery.lost_changes {
         print_stderr(format_args!(
-            "cairn: the journal is damaged, and the changes after {} are lost; existing files that \
-             they changed: {count}",
+            "cairn: the journal is damaged, and the changes after {} are lost; files that they \
+             changed or created, apart from those in the damaged record itself: {count}",
             humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
         ));
         list(paths.iter().map(|path| printable(path)), *count, dir);

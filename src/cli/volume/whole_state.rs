@@ -61,8 +61,12 @@ pub(super) fn outcome_of_whole(state: &WholeState) -> Result<()> {
 
 fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
     let restore = |path| Suggestion::cairn(path).arg(&state.name).words("--delete").on(dir);
+    let lost = match state.unreadable_files {
+        0 => String::new(),
+        count => format!(" (it has since lost {} too)", counted(count, "file", "files")),
+    };
     format!(
-        "the last whole state, as of {}, is the restore point {}; return one folder to it with {}, \
+        "the last whole state, as of {}, is the restore point {}{lost}; return one folder to it with {}, \
          or everything with {} (which is what `cairn recover --whole` does)",
         time_of(state),
         state.name,

@@ -21,7 +21,7 @@ use crate::metadata::{Change, Namespace};
 use crate::replication::checkpoint::local_manifests::entry;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::Result;
-use crate::types::{Ino, VolumeId, WriterId};
+use crate::types::{FileKind, Ino, Name, VolumeId, WriterId};
 
 /// Limits on the segments that are downloaded at once.
 const BATCH_SEGMENTS: usize = 32;
@@ -216,6 +216,8 @@ pub(crate) struct Changed {
     inodes: BTreeSet<Ino>,
     /// A patch names only its chain.
     chains: BTreeSet<u64>,
+    /// The entries that they add, with their directories.
+    names: BTreeMap<Ino, (Ino, Name, FileKind)>,
 }
 
 impl Changed {
@@ -225,8 +227,15 @@ impl Changed {
             Change::Inode(ino, _) | Change::Xattr(ino, ..) => Some(ino),
             _ => None,
         };
+        let name = |row: &Change| match row {
+            Change::Dentry(parent, name, Some(entry)) => {
+                Some((entry.ino, (*parent, name.clone(), entry.kind)))
+            }
+            _ => None,
+        };
         let rows = decode_rows(&record.rows).unwrap_or_default();
         Self {
+            names: rows.iter().filter_map(name).collect(),
             inodes: rows.into_iter().filter_map(ino).collect(),
             chains: record.header.patches.iter().map(|patch| patch.chain).collect(),
         }
@@ -235,6 +244,35 @@ impl Changed {
     fn add(&mut self, other: &Self) {
         self.inodes.extend(&other.inodes);
         self.chains.extend(&other.chains);
+        self.names.extend(other.names.clone());
+    }
+
+    /// Returns the paths of the files that they create. A path starts with `.../` if the name of a
+    /// directory is lost too.
+    pub fn created_paths(&self, namespace: &Namespace) -> Result<Vec<Vec<u8>>> {
+        let mut paths = Vec::new();
+        for (ino, (parent, name, kind)) in &self.names {
+            if *kind == FileKind::Directory || namespace.tree.linked_inode(*ino)?.is_some() {
+                continue;
+            }
+
+            let mut parts = vec![name.as_bytes()];
+            let mut top = *parent;
+            // Renames can make these names form a cycle.
+            while let Some((above, name, _)) = self.names.get(&top)
+                && parts.len() <= self.names.len()
+            {
+                parts.push(name.as_bytes());
+                top = *above;
+            }
+            let is_known = namespace.tree.linked_inode(top)?.is_some();
+            let start = if is_known { namespace.path_of(top)? } else { None };
+            let start = start.unwrap_or_else(|| b"...".to_vec());
+            parts.push(start.strip_suffix(b"/").unwrap_or(&start));
+            parts.reverse();
+            paths.push(parts.join(&b'/'));
+        }
+        Ok(paths)
     }
 
     pub fn inodes(mut self, namespace: &Namespace) -> BTreeSet<Ino> {

@@ -127,6 +127,8 @@ pub(crate) struct Loaded {
     has_damaged_journal: bool,
     /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
     pub lost_changes: Option<BTreeSet<Ino>>,
+    /// The paths of the files that those changes are known to have created.
+    pub lost_creations: Vec<Vec<u8>>,
     /// A checkpoint that is newer than the loaded state is damaged on every backend.
     pub has_lost_checkpoint: bool,
 }
@@ -229,7 +231,10 @@ pub(crate) fn load_newest(
                 loaded.recovered.skipped.extend(unread);
                 if let Some(journal) = tip.journal {
                     loaded.recovered.skipped.extend(journal.damage);
-                    loaded.lost_changes = journal.lost.map(|lost| lost.inodes(namespace));
+                    if let Some(lost) = journal.lost {
+                        loaded.lost_creations = lost.created_paths(namespace)?;
+                        loaded.lost_changes = Some(lost.inodes(namespace));
+                    }
                 }
                 return Ok(loaded);
             }
@@ -321,6 +326,7 @@ pub(crate) fn load_head(
         has_whole_journal: false,
         has_damaged_journal: head.has_damaged_journal()?,
         lost_changes: None,
+        lost_creations: Vec::new(),
         has_lost_checkpoint: false,
     })
 }

@@ -52,6 +52,13 @@ impl LossList {
         parent: Ino,
         name: &Name,
     ) -> Result<(), MetadataError> {
+        if self.path.is_none() {
+            return Ok(());
+        }
+        self.add_path(loss, &path_of_entry(namespace, parent, name)?)
+    }
+
+    pub fn add_path(&mut self, loss: Loss, path: &[u8]) -> Result<(), MetadataError> {
         let Some(list) = &self.path else { return Ok(()) };
         let cannot_write = |error: io::Error| {
             MetadataError::Storage(format!("cannot write {}: {error}", list.display()))
@@ -60,9 +67,7 @@ impl LossList {
             Some(file) => file,
             none => none.insert(BufWriter::new(File::create(list).map_err(cannot_write)?)),
         };
-
-        let path = printable_path(&path_of_entry(namespace, parent, name)?);
-        writeln!(file, "{}\t{path}", loss.word()).map_err(cannot_write)
+        writeln!(file, "{}\t{}", loss.word(), printable_path(path)).map_err(cannot_write)
     }
 
     /// Makes the list durable.

@@ -277,6 +277,13 @@ impl NamedFiles {
         self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
     }
 
+    pub(crate) fn add_path(&mut self, path: &[u8]) {
+        self.count += 1;
+        if self.paths.len() < MAX_LISTED_PATHS {
+            self.paths.push(String::from_utf8_lossy(path).into_owned());
+        }
+    }
+
     pub(crate) fn add(
         &mut self,
         namespace: &Namespace,

@@ -102,6 +102,21 @@ fn damaged_patch_before_the_checkpoint_is_no_success() {
     recover_from_damaged_journal(true);
 }
 
+/// Flips a byte of the one record that has `wanted`.
+fn damage_journal(world: &World, wanted: &[u8]) {
+    let mut damaged = 0;
+    for segment in fs::read_dir(world.path("b/journal")).unwrap() {
+        let path = segment.unwrap().path();
+        let bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(wanted.len()).position(|window| window == wanted) {
+            let file = File::options().write(true).open(&path).unwrap();
+            file.write_all_at(&[!bytes[at]], at as u64).unwrap();
+            damaged += 1;
+        }
+    }
+    assert_eq!(damaged, 1);
+}
+
 fn recover_from_damaged_journal(has_later_checkpoint: bool) {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
@@ -128,20 +143,29 @@ fn recover_from_damaged_journal(has_later_checkpoint: bool) {
     }
     mount.kill();
 
-    let mut damaged = 0;
-    for segment in fs::read_dir(world.path("b/journal")).unwrap() {
-        let path = segment.unwrap().path();
-        let bytes = fs::read(&path).unwrap();
-        let wanted = entry(9);
-        if let Some(at) = bytes.windows(wanted.len()).position(|window| window == wanted) {
-            let file = File::options().write(true).open(&path).unwrap();
-            file.write_all_at(&[!bytes[at]], at as u64).unwrap();
-            damaged += 1;
-        }
-    }
-    assert_eq!(damaged, 1);
+    damage_journal(&world, &entry(9));
     let words = ["recover", "--from", &world.backend_url("b")];
     world.folder("recovered").cairn(&words).fails(6, &["the journal is damaged", "/ledger"]);
+}
+
+#[test]
+fn files_created_after_a_damaged_record_are_named() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    volume.set(&["commit.replicate_open_s=3600", "checkpoint.delta_interval_s=3600"]);
+    let mount = volume.mount();
+    mount.try_write(0).unwrap();
+    let entry = Random::new(1).bytes(2000);
+    let mut ledger = File::create(mount.path("ledger")).unwrap();
+    ledger.write_all(&entry).and_then(|()| ledger.sync_all()).unwrap();
+    fs::create_dir(mount.path("new")).unwrap();
+    let mut later = File::create(mount.path("new/later")).unwrap();
+    later.write_all(b"text").and_then(|()| later.sync_all()).unwrap();
+    mount.kill();
+
+    damage_journal(&world, &entry);
+    let words = ["recover", "--from", &world.backend_url("b")];
+    world.folder("recovered").cairn(&words).fails(6, &["\n  /new/later\n"]);
 }
 
 #[test]
