@@ -80,9 +80,14 @@ pub(super) fn cid(
 fn cid_in_mount(path: &Path) -> Result<Option<String>> {
     let Some((volume, inner)) = mount_containing(path)? else { return Ok(None) };
     let mut value = [0; 256];
+    let needs_daemon = |errno| match errno {
+        Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP => true,
+        // FUSE keeps root out of another user's mount.
+        _ => errno == Errno::ACCESS && rustix::process::geteuid().is_root(),
+    };
     match rustix::fs::lgetxattr(path, "user.cairn.cid", &mut value[..]) {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
-        Err(Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP) => {
+        Err(errno) if needs_daemon(errno) => {
             let target = Target::of_volume(Some(volume))?;
             Ok(Some(target.call(&GetCid { path: inner }, &Output::new(true))?.cid))
         }

@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::args::path::expand_home;
 use super::exit::termination_flag;
 use super::output::{Output, print_repeats};
-use super::owner::enter_volume;
+use super::owner::{enter_volume, refuse_planted_links};
 use crate::daemon::offline;
 use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
@@ -122,7 +122,7 @@ pub(super) fn is_same_directory(one: &Path, other: &Path) -> bool {
 }
 
 /// Returns a path from the volume's root in the form that requests use: no leading slash.
-fn from_root(path: &Path) -> PathBuf {
+pub(super) fn from_root(path: &Path) -> PathBuf {
     path.components()
         .filter(|part| !matches!(part, Component::RootDir | Component::CurDir))
         .collect()
@@ -137,18 +137,22 @@ pub(super) fn mount_containing(path: &Path) -> Result<Option<(PathBuf, Vec<u8>)>
         (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
         _ => absolute.canonicalize(),
     };
-    let absolute = resolved.unwrap_or(absolute);
+    Ok(holder_of(&resolved.unwrap_or(absolute)))
+}
+
+/// Like [`mount_containing`], for an absolute path in which no link is followed.
+pub(super) fn holder_of(absolute: &Path) -> Option<(PathBuf, Vec<u8>)> {
     let holders = mounts().into_iter().filter_map(|mount| {
         let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
         Some((below, mount))
     });
     // The innermost mount wins, and the newest of those on one mountpoint.
     let holder = holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()));
-    Ok(holder.map(|(below, mount)| {
+    holder.map(|(below, mount)| {
         let is_top = below.as_os_str().is_empty();
         let inner = if is_top { mount.root } else { mount.root.join(below) };
         (mount.volume, inner.into_os_string().into_vec())
-    }))
+    })
 }
 
 fn volume_of_working_directory() -> Option<PathBuf> {
@@ -207,6 +211,13 @@ impl Target {
             Some((holder, inner)) => Ok((target.agreeing_with(&holder, path)?, inner)),
             None => Ok((target, inner.into_os_string().into_vec())),
         }
+    }
+
+    /// Like [`Self::of_path_in`], for a path at which the command creates or replaces files.
+    pub fn of_destination(path: &Path, volume: Option<PathBuf>) -> Result<(Self, Vec<u8>)> {
+        let (target, inner) = Self::of_path_in(path, volume)?;
+        refuse_planted_links(path, &target.volume, &inner)?;
+        Ok((target, inner))
     }
 
     /// Like [`mount_containing`], and selects that volume.

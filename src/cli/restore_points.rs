@@ -230,7 +230,7 @@ pub(super) fn destination(
     volume: Option<PathBuf>,
 ) -> Result<Option<Vec<u8>>> {
     let Some(to) = to else { return Ok(None) };
-    let (target, to) = Target::of_path_in(to, volume)?;
+    let (target, to) = Target::of_destination(to, volume)?;
     if target.volume() != source.volume() {
         return Err(usage("the destination must be in the same volume; copy it from there"));
     }
@@ -240,7 +240,7 @@ pub(super) fn destination(
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
-    let (target, path) = Target::of_path_in(&typed, volume.clone())?;
+    let (target, path) = Target::of_destination(&typed, volume.clone())?;
     if let Some(to) = to.as_deref().filter(|_| volume.is_none()) {
         let to = expand_home(to.to_owned()).map_err(usage)?;
         if mount_containing(&to)?

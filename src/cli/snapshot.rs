@@ -199,7 +199,7 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
             output.sentence(&released, &format!("Snapshot \"{}\" is released.", released.name));
         }
         SnapshotVerb::Restore { name, path, to: destination, volume } => {
-            let (target, to) = Target::of_path_in(&destination, volume)?;
+            let (target, to) = Target::of_destination(&destination, volume)?;
             let path = path.unwrap_or_default().as_os_str().as_bytes().to_vec();
             let source = printable(&name);
             let restored = target.call(&RestoreSnapshot { name, path, to }, output)?;

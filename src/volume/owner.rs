@@ -82,7 +82,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
             return Err(usage(format!(
                 "root has been running the volume {}, but its directory belongs to {}, who could \
                  make root run any command\nhint: check its cairn.toml, and run {}; or give that \
-                 user the volume and its backends, with {}",
+                 user the backends, the mountpoint and the mounted files, and then the volume with {}",
                 shown(dir),
                 user_name(owner),
                 hand_to_root(dir),

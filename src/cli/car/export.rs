@@ -1,8 +1,9 @@
 //! `cairn export`: writes a CAR archive or Filecoin pieces.
 
 use std::fs::File;
-use std::io::{IsTerminal, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, shown};
 use crate::config::MountConfig;
 use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend};
-use crate::runtime::Worker;
+use crate::runtime::{Directory, Worker, if_exists};
 use crate::types::error::{Result, failed, not_found, usage};
 use crate::types::{ByteSize, counted};
 
@@ -67,19 +68,20 @@ fn export_pieces(
 ) -> Result<()> {
     check_piece_size(piece_size).map_err(usage)?;
     let (target, inner) = Target::of_path_in(path, volume)?;
-    match std::fs::create_dir(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-            return Err(failure(dir, error));
+    let directory = match Directory::open(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            open_parent(dir).and_then(|_| Directory::create_all(dir, 0o777))
         }
-        _ => {}
-    }
-    if dir.read_dir().map_err(|e| failure(dir, e))?.next().is_some() {
+        opened => opened,
+    };
+    let directory = directory.map_err(|error| failure(dir, error))?;
+    if directory.itself().read_dir().map_err(|e| failure(dir, e))?.next().is_some() {
         return Err(usage(format!(
             "{} is not empty; give --pieces a new or empty directory",
             shown(dir)
         )));
     }
-    let opened = File::open(dir).map_err(|e| failure(dir, e))?;
+    let opened = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
     let done =
         target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
     let (pieces, padded) = (counted(done.pieces, "piece", "pieces"), ByteSize(done.padded_bytes));
@@ -118,6 +120,12 @@ fn export_car(
             cid_line(&exported.cid),
         ];
         output.lines(&exported, &lines);
+        if !metadata {
+            output.note(
+                "the archive has no modes, owners or ACLs, so an import makes private files \
+                 readable by all; --metadata keeps them, with times, xattrs and hard links",
+            );
+        }
         if exported.unrestored_rules > 0 {
             output.note(&format!(
                 "an import does not restore the tree's {}; `cairn backup` keeps them",
@@ -165,31 +173,39 @@ pub(in crate::cli) fn export_to<T>(
     if file.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
         return Err(failed(format!("{} is a directory; give -o a file name", shown(file))));
     }
-    let mut temporary = file.as_os_str().to_owned();
-    temporary.push(".partial");
-    let temporary = PathBuf::from(temporary);
-    // The archive may contain private files. Remove any leftover file, which would keep its old
-    // mode.
-    let out = match std::fs::remove_file(&temporary) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
-    };
-    let out = out.map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
+    let directory = open_parent(file).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => {
             not_found(format!("cannot write {}: its directory does not exist", shown(file)))
         }
-        _ => failure(&temporary, error),
+        _ => failure(file, error),
     })?;
+
+    let name = file.file_name().filter(|_| !file.as_os_str().as_bytes().ends_with(b"/"));
+    let name = name.ok_or_else(|| failed(format!("{} is not a file name", shown(file))))?;
+    let archive = directory.entry(name);
+    let temporary = archive.with_added_extension("partial");
+    let cannot_write = |error| failure(&file.with_added_extension("partial"), error);
+
+    // The archive may contain private files. Remove any leftover file, which would keep its old
+    // mode.
+    if_exists(std::fs::remove_file(&temporary)).map_err(cannot_write)?;
+    let out = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
+    let out = out.map_err(cannot_write)?;
     match export(out.as_raw_fd()) {
         Ok(summary) => {
-            std::fs::rename(&temporary, file).map_err(|e| failure(file, e))?;
+            std::fs::rename(&temporary, archive).map_err(|e| failure(file, e))?;
             Ok(Some(summary))
         }
         Err(error) => {
-            std::fs::remove_file(&temporary).map_err(|e| failure(&temporary, e))?;
+            std::fs::remove_file(&temporary).map_err(cannot_write)?;
             Err(error)
         }
     }
+}
+
+fn open_parent(path: &Path) -> std::io::Result<Directory> {
+    let path = std::path::absolute(path)?;
+    Directory::open(path.parent().unwrap_or(&path))
 }
 
 /// Exports to standard output through a pipe. The daemon reopens the descriptors it is given, which

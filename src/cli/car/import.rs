@@ -56,7 +56,7 @@ fn open(file: &Path) -> Result<OwnedFd> {
 
 pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<()> {
     let ImportArguments { files, dest, root: roots, as_car, volume } = arguments;
-    let (target, path) = Target::of_path_in(&dest, volume)?;
+    let (target, path) = Target::of_destination(&dest, volume)?;
     let files = archives_in(&files)?;
     if files.len() > 1 {
         // The daemon reads each archive through a descriptor of this process.

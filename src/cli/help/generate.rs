@@ -1,11 +1,14 @@
 //! `cairn completions`, `cairn man` and `cairn version`: commands that describe the program.
 
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 
 use clap_complete::Shell;
 use serde::Serialize;
 
-use crate::cli::output::Output;
+use crate::cli::output::{Output, shown};
+use crate::runtime::{Directory, if_exists, is_replaceable};
 use crate::types::error::{Result, failed};
 use crate::types::version::{COMMIT, VERSION, VERSION_AND_COMMIT};
 
@@ -22,8 +25,26 @@ pub(crate) fn version(output: &Output) {
 }
 
 pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<()> {
-    std::fs::create_dir_all(dir).map_err(failed)?;
-    clap_mangen::generate_to(command, dir).map_err(failed)
+    // A package may be built without `/proc`, which an open directory needs.
+    if !rustix::process::geteuid().is_root() || !is_replaceable(&dir.join("cairn.1")) {
+        fs::create_dir_all(dir).map_err(failed)?;
+        return clap_mangen::generate_to(command, dir).map_err(failed);
+    }
+
+    // Another user may have planted links here, so each page gets a new file.
+    let write = || {
+        let directory = Directory::create_all(dir, 0o777)?;
+        let pages = tempfile::tempdir()?;
+        clap_mangen::generate_to(command, pages.path())?;
+        for page in fs::read_dir(pages.path())? {
+            let page = page?;
+            let path = directory.entry(page.file_name());
+            if_exists(fs::remove_file(&path))?;
+            io::copy(&mut File::open(page.path())?, &mut File::create_new(&path)?)?;
+        }
+        Ok(())
+    };
+    write().map_err(|error: io::Error| failed(format!("{}: {error}", shown(dir))))
 }
 
 pub(crate) fn completions(mut command: clap::Command, shell: Shell) {

@@ -184,14 +184,53 @@ fn root_follows_no_link_that_a_user_has_planted() {
         &[&restore[..], &["home/link/new"]].concat(),
         &["restore", "mnt/d", "--at", "s", "--to", "home/link/new"],
         &["adopt", "home/link", "--volume", "second", "--backend", &backend, "--yes"],
+        &["export", "mnt/d", "-o", "home/link/file"],
+        &["export", "mnt/d", "--pieces", "home/link/new"],
+        &["man", "home/link"],
         &["init", "--volume", "home/link/new"],
         &["mount", "home/link", "--volume", "second"],
     ] {
         let refused = world.cairn(words);
         assert!(refused.code != 0 && refused.stderr.contains("link"), "{refused:#?}");
     }
+    as_user(&world, "ln -s ../../roots/file tree/cairn.1").ok();
+    world.cairn_ok(&["man", "home/tree"]);
     assert_eq!(state(), before);
     drop(mount);
+}
+
+#[test]
+fn root_follows_no_planted_link_inside_a_mount() {
+    let world = shared_world();
+    let volume = world.volume(&["b"], "");
+    let _mount = volume.mount();
+    sh(&world, "mkdir -p mnt/roots mnt/hers/own; echo old >mnt/roots/file");
+    sh(&world, &format!("chown -R {USER} mnt/hers"));
+    volume.cairn(&["snapshot", "create", "s"]).ok();
+    let export = world.cairn(&["export", "mnt/roots", "-o", "a.car"]).ok();
+    assert!(export.stderr.contains("--metadata"), "{export:?}");
+    let cid = world.cairn_ok(&["cid", "mnt/roots/file"]);
+
+    sh(&world, "echo new >mnt/roots/file");
+    sh(
+        &world,
+        "ln -s ../roots mnt/hers/link; ln -s own mnt/hers/fine; ln -s ../mnt/roots home/link",
+    );
+    sh(&world, &format!("chown -h {USER} mnt/hers/link mnt/hers/fine home/link"));
+    for words in [
+        &["restore", "mnt/hers/link/file", "--at", "s"][..],
+        &["restore", "home/link", "--at", "s"],
+        &["restore", "mnt/hers", "--at", "s", "--to", "mnt/hers/link/new"],
+        &["snapshot", "restore", "s", "hers", "--to", "mnt/hers/link/new"],
+        &["import", "a.car", "mnt/hers/link/new"],
+        &["trash", "restore", cid.split(' ').next().unwrap(), "mnt/hers/link/new"],
+    ] {
+        world.cairn(words).fails(1, &["is a link of user"]);
+    }
+    assert_eq!(sh(&world, "ls mnt/roots; cat mnt/roots/file"), "file\nnew\n");
+
+    world.cairn_ok(&["import", "a.car", "mnt/hers/fine/new"]);
+    assert_eq!(sh(&world, "cat mnt/hers/own/new/file"), "old\n");
 }
 
 #[test]

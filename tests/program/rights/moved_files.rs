@@ -191,3 +191,16 @@ fn mode_is_narrowed_where_the_acl_cannot_be_set() {
     world.cairn(&["backup", "restore", "--from", "usb", "--to", "ram/out"]).may_fail();
     assert_eq!(sh(&world, "stat -c %a ram/out/file; cat ram/out/file"), "600\nsecret\n");
 }
+
+#[test]
+fn restore_warns_of_a_destination_that_is_more_open() {
+    let world = shared_world();
+    let volume = world.volume(&["b"], "");
+    let _mount = volume.mount();
+    sh(&world, "mkdir -m 700 mnt/d; echo text >mnt/d/file; mkdir -m 755 open; touch open/other");
+    world.cairn_ok(&["backup", "create", "mnt/d", "--to", "usb"]);
+
+    let restore = |to| world.cairn_ok(&["backup", "restore", "--from", "usb", "--to", to]);
+    assert!(restore("open").contains("mode 700 keeps out"));
+    assert!(!restore("new").contains("keeps out"));
+}

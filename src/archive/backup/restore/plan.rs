@@ -208,8 +208,21 @@ impl Planner<'_, '_> {
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
         if !exists || if path.is_empty() { self.is_fresh } else { self.updates_existing() } {
             self.add_step(StepKind::Directory, &path, entry, found)?;
+        } else if self.is_more_open(&path, entry) {
+            let reason = format!(
+                "this directory exists and keeps its permissions, so it lets in users whom the \
+                 backup's mode {:o} keeps out",
+                entry.mode & 0o777
+            );
+            self.report.warnings.add(&path, reason);
         }
         Ok(Frame { source, path, exists, listing })
+    }
+
+    /// Returns whether more users can enter an existing directory than `entry` allows.
+    fn is_more_open(&self, path: &[u8], entry: &Entry) -> bool {
+        let found = self.destination.directory(path).and_then(|open| open.itself().metadata());
+        found.is_ok_and(|found| found.mode() & !entry.mode & 0o011 != 0)
     }
 
     /// Plans a name that is not a directory.

@@ -39,6 +39,9 @@ impl FromStr for Machine {
         if rest.contains("://") {
             return Err(invalid("it is a URL, not an address"));
         }
+        if rest.contains(',') {
+            return Err(invalid("separate the machines with spaces, not commas"));
+        }
         let rest =
             if rest.parse::<std::net::Ipv6Addr>().is_ok() { &format!("[{rest}]") } else { rest };
         let host_end =

@@ -195,7 +195,7 @@ fn next_steps(
     issued: usize,
 ) -> Vec<String> {
     let mut lines = vec![format!(
-        "{} has a folder for each of {}, and new certificates for {issued}.",
+        "{} has the folders of {}, and new certificates for {issued}.",
         shown(&request.dir),
         counted(layout.machines.len() as u64, "machine", "machines")
     )];

@@ -1,0 +1,62 @@
+//! Keeps another user's symbolic link from redirecting what root writes into a mount.
+
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::cli::args::path::expand_home;
+use crate::cli::client::{from_root, holder_of, is_same_directory};
+use crate::cli::output::shown;
+use crate::runtime::Directory;
+use crate::types::error::{Result, failed, usage};
+use crate::volume::identity::Identity;
+
+/// Returns the absolute path that root may take `path` for. A last link is followed only outside the
+/// mounts.
+fn resolve(path: &Path) -> io::Result<PathBuf> {
+    let absolute = std::path::absolute(path)?;
+    let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name()) else {
+        return Directory::open(&absolute)?.canonical_path();
+    };
+    let parent = match Directory::open(parent) {
+        // A restore creates missing directories.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(absolute);
+        }
+        opened => opened?,
+    };
+
+    let resolved = parent.canonical_path()?.join(name);
+    if holder_of(&resolved).is_some() {
+        return Ok(resolved);
+    }
+    let entry = parent.entry(name);
+    match Directory::open(&entry) {
+        Err(error)
+            if error.kind() == ErrorKind::NotADirectory && entry.symlink_metadata()?.uid() == 0 =>
+        {
+            entry.canonicalize()
+        }
+        opened => opened?.canonical_path(),
+    }
+}
+
+/// Fails unless root may take `typed` for the path `inner` of the volume in `dir`. The volume follows
+/// no link in `inner`, so a later change cannot redirect the command.
+pub(in crate::cli) fn refuse_planted_links(typed: &Path, dir: &Path, inner: &[u8]) -> Result<()> {
+    let is_literal = from_root(typed).as_os_str().as_bytes() == inner;
+    if is_literal || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let path = expand_home(typed.to_owned()).map_err(usage)?;
+    if inner.is_empty() && Identity::exists(&path) {
+        return Ok(());
+    }
+
+    let resolved = resolve(&path).map_err(|error| failed(format!("{}: {error}", shown(typed))))?;
+    match holder_of(&resolved) {
+        Some((holder, expected)) if expected == inner && is_same_directory(&holder, dir) => Ok(()),
+        _ => Err(failed(format!("{} has changed meanwhile; run this again", shown(typed)))),
+    }
+}
