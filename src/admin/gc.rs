@@ -240,7 +240,7 @@ fn collect_backend(
     if run {
         report_pass(&volume.events, id, &report);
     }
-    if run && has_other_keys {
+    if has_other_keys {
         volume.collector.retire_journal(id).map_err(failed)?;
     }
     Ok(GcPass::Backend { backend: id.to_string(), collected: report })

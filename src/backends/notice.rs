@@ -71,7 +71,8 @@ impl Topic {
             Self::UncheckedUploads => "use https, or keep another backend",
             Self::UnreadableNames => "a recovery from this backend may return an older tree",
             Self::Collection | Self::Trimming => {
-                "check that the backend allows deletions; `cairn backend test ID` tries them"
+                "check that the backend allows deletions; if its keys are meant not to, free the \
+                 space with `cairn gc --run --backend ID --auth SOURCE`"
             }
         }
     }

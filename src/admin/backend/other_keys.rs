@@ -21,8 +21,8 @@ pub(crate) fn with_keys_of(spec: &BackendSpec, source: &str) -> Result<BackendSp
     if !KINDS.contains(&kind_of(&spec.url)) {
         return Err(usage("--auth applies only to S3, Azure, GCS and WebDAV backends"));
     }
-    if source.trim().is_empty() {
-        return Err(usage("--auth needs a source, such as file:/home/me/keys"));
+    if !source.contains(':') {
+        return Err(usage("--auth needs a source: file:PATH, env:NAME or command:PROGRAM"));
     }
 
     let setting = BTreeMap::from([("auth".to_owned(), source.to_owned())]);

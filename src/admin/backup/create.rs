@@ -95,6 +95,8 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
             problems: created.unreadable.count,
         });
     }
+    // Its idle connections would count against a server's limit.
+    drop(target);
     let renewed = LockedTargets::of(&volume.dir).renew_after_backup(&request.target);
     let renewed = renewed.map_err(|error| {
         failed(format!("backup {} is stored, but not all of it is locked: {error}", created.id))

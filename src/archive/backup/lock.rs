@@ -134,7 +134,14 @@ impl<'s> Lock<'s> {
 
         // Only a process that deletes needs keys which can.
         for name in released.iter().filter(|_| mode == "exclusive") {
-            store.delete(&[format!("{FOLDER}/{name}"), format!("{FOLDER}/{name}{RELEASED}")])?;
+            let objects = [format!("{FOLDER}/{name}"), format!("{FOLDER}/{name}{RELEASED}")];
+            if !store.try_delete(&objects)? {
+                return Err(BackupError::Failed(
+                    "the target refuses deletions, so nothing was removed\nhint: run `cairn backup \
+                     prune` with keys that can delete"
+                        .into(),
+                ));
+            }
         }
         Ok(lock)
     }

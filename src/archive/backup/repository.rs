@@ -117,6 +117,10 @@ fn has_config(store: &dyn Store, name: &str) -> Result<bool> {
 }
 
 impl Repository {
+    pub fn has_met_archived(&self) -> bool {
+        self.store.has_met_archived()
+    }
+
     /// Replaces an error about damage by one that lists the objects to thaw, if any that were read are
     /// only archived.
     pub fn explain_damage(&self, error: Error) -> Error {

@@ -1,5 +1,6 @@
 //! Runs the `cairn backup` commands. Only `create` uses a volume.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -136,7 +137,7 @@ fn drill_backups(
                 progress(what, done, total)
             })
         })?;
-        output.lines(&drilled, &text::drilled(&drilled));
+        output.lines(&drilled, &text::drilled(&drilled, target.has_met_archived()));
         let is_source = |dir: &PathBuf| {
             Identity::load(dir).is_ok_and(|one| one.id.to_string() == manifest.volume)
         };
@@ -249,6 +250,12 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let destination = expand_home(arguments.to).map_err(usage)?;
     let destination = std::path::absolute(destination).map_err(usage)?;
     let volume = volume_of(&destination)?;
+    if let Some(dir) = &volume
+        && destination.metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    {
+        // This explains the refusal, if the mount is another user's.
+        own_volume(dir)?;
+    }
     if let Some(id) = &arguments.backend {
         check_backend(volume.as_ref(), id, output)?;
     }
@@ -269,7 +276,10 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
             restored.warnings.add(shown(&directory).as_bytes(), reason);
         }
     }
-    output.lines(&restored, &text::restored(&restored, &manifest, &options.destination));
+    output.lines(
+        &restored,
+        &text::restored(&restored, &manifest, &options.destination, target.has_met_archived()),
+    );
     if let Some(id) = arguments.backend {
         let (volume, path) = Target::of_path(&options.destination.canonicalize().map_err(failed)?)?;
         let request =
@@ -328,7 +338,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
             let (target, fraction) = (target.open()?, sample.unwrap_or(1.0));
             let verified =
                 with_progress(output, |progress| check::verify(&target, fraction, progress))?;
-            output.lines(&verified, &text::verified(&verified));
+            output.lines(&verified, &text::verified(&verified, target.has_met_archived()));
             if verified.is_sound() {
                 return Ok(());
             }

@@ -111,7 +111,8 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
     lines
 }
 
-pub(super) fn verified(verified: &Verified) -> Vec<String> {
+/// With `has_archived`, some of what could not be read is only archived.
+pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
     let mut lines = vec![format!(
         "Read {} of {} ({}).",
         grouped(verified.parts_read),
@@ -132,7 +133,7 @@ pub(super) fn verified(verified: &Verified) -> Vec<String> {
             counted(verified.possibly_inconsistent, "backup was made", "backups were made")
         ));
     }
-    add_problems(&mut lines, "Damaged parts", &verified.damaged_parts);
+    add_problems(&mut lines, parts_title(has_archived), &verified.damaged_parts);
     for backup in &verified.backups {
         let title = format!("Paths that {} cannot restore", printable(&backup.id));
         add_problems(&mut lines, &title, &backup.affected);
@@ -143,20 +144,34 @@ pub(super) fn verified(verified: &Verified) -> Vec<String> {
     let all = counted(verified.backups.len() as u64, "backup", "backups");
     lines.push(match verified.backups.len() - whole {
         0 => format!("No damage found in {} of {all}.", grouped(whole as u64)),
+        damaged if has_archived => {
+            format!("{} of {all} cannot be read in full now.", grouped(damaged as u64))
+        }
         damaged => format!("Damage found in {} of {all}.", grouped(damaged as u64)),
     });
     lines
 }
 
-fn add_restore_problems(lines: &mut Vec<String>, restored: &Restored) {
+fn parts_title(has_archived: bool) -> &'static str {
+    if has_archived { "Archived or damaged parts" } else { "Damaged parts" }
+}
+
+fn add_restore_problems(lines: &mut Vec<String>, restored: &Restored, has_archived: bool) {
     add_problems(lines, "Kept as they are", &restored.skipped);
     add_problems(lines, "Attributes not set", &restored.warnings);
     add_problems(lines, "Not restored", &restored.failed);
-    add_problems(lines, "Damaged parts", &restored.damaged_parts);
-    add_problems(lines, "Not restored because of damage", &restored.damaged);
+    add_problems(lines, parts_title(has_archived), &restored.damaged_parts);
+
+    let cause = if has_archived { "those parts" } else { "damage" };
+    add_problems(lines, &format!("Not restored because of {cause}"), &restored.damaged);
 }
 
-pub(super) fn restored(restored: &Restored, manifest: &Manifest, to: &Path) -> Vec<String> {
+pub(super) fn restored(
+    restored: &Restored,
+    manifest: &Manifest,
+    to: &Path,
+    has_archived: bool,
+) -> Vec<String> {
     let mut lines = vec![format!(
         "Restored {} ({}) to {} from the backup of {}.",
         counted(restored.files, "file", "files"),
@@ -179,18 +194,18 @@ pub(super) fn restored(restored: &Restored, manifest: &Manifest, to: &Path) -> V
             counted(restored.unapplied_rules, "policy or quota was", "policies and quotas were");
         lines.push(format!("{rules} not set, because the destination is not in a Cairn mount."));
     }
-    add_restore_problems(&mut lines, restored);
+    add_restore_problems(&mut lines, restored, has_archived);
     lines
 }
 
-pub(super) fn drilled(drilled: &Restored) -> Vec<String> {
+pub(super) fn drilled(drilled: &Restored, has_archived: bool) -> Vec<String> {
     let mut lines = vec![format!(
         "Restored {} ({}) of {}, compared them with their CIDs and deleted them again.",
         counted(drilled.files, "file", "files"),
         ByteSize(drilled.bytes),
         printable(&drilled.id)
     )];
-    add_restore_problems(&mut lines, drilled);
+    add_restore_problems(&mut lines, drilled, has_archived);
     lines
 }
 

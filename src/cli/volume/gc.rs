@@ -39,8 +39,8 @@ pub(crate) struct GcArguments {
     /// Give up the backend's last whole state, to make room. Until it has caught up, it alone may restore no consistent state.
     #[arg(long, requires_all = ["run", "backend"])]
     pub abandon_whole: bool,
-    /// Use the backend with these keys for this run, also if it has collect=0, and trim its journal. SOURCE is written as for auth=, such as file:/root/keys.
-    #[arg(long, value_name = "SOURCE", requires = "backend")]
+    /// Use the backend with these keys for this run, also if it has collect=0, and trim its journal. SOURCE is written as for auth=, such as file:PATH.
+    #[arg(long, value_name = "SOURCE", requires_all = ["run", "backend"])]
     pub auth: Option<String>,
 }
 
@@ -226,7 +226,7 @@ fn restore_path(
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<()> {
-    let (target, path) = Target::of_path_in(source, volume.clone())?;
+    let (target, path) = Target::of_destination(source, volume.clone())?;
     let to = destination(&target, to, volume)?;
     let done = target.call(&RestoreTrashPath { path, to }, output)?;
     let (files, path) = (counted(done.files, "file", "files"), done.path.trim_start_matches('/'));
@@ -276,7 +276,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
             };
             let path =
                 path.ok_or_else(|| usage("a CID has no name, so add the new file's path"))?;
-            let (target, path) = Target::of_path_in(&path, volume)?;
+            let (target, path) = Target::of_destination(&path, volume)?;
             let restored = target.call(&RestoreTrash { cid: cid.to_owned(), path }, output)?;
             let text = format!(
                 "Restored /{} ({}) with mode 600; the trash does not keep permissions.",

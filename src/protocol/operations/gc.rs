@@ -37,8 +37,8 @@ impl Request for CollectGarbage {
         if self.abandon_whole && (!self.run || self.id.is_none()) {
             return Err(usage("--abandon-whole requires --run and --backend"));
         }
-        if self.auth.is_some() && self.id.is_none() {
-            return Err(usage("--auth requires --backend"));
+        if self.auth.is_some() && (!self.run || self.id.is_none()) {
+            return Err(usage("--auth requires --run and --backend"));
         }
         Ok(())
     }

@@ -447,7 +447,9 @@ impl<'s> Sender<'s> {
                 match self.look(id).map_err(fail)? {
                     Found::Good | Found::Sound => return Ok(()),
                     Found::Wrong => {
-                        self.calls.wait(discard_damaged(self.backend.as_ref(), id)).map_err(fail)?
+                        self.calls
+                            .wait(discard_damaged(self.backend.as_ref(), id))
+                            .map_err(fail)?;
                     }
                     Found::Missing => {}
                 }

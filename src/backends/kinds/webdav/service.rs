@@ -137,7 +137,7 @@ impl Dav {
         let Some(login) = self.0.login else { return request.await };
         if login.is_paused() {
             let text = "(the same password is sent again only after some minutes, or by `cairn \
-                        backend recover`)";
+                        backend recover ID`)";
             return Err(Failure::new(Cause::Status(401, String::new()), text).into_library());
         }
 

@@ -72,7 +72,8 @@ fn backend_works_without_deletions_and_gc_takes_other_keys() {
             mount.try_write(n).unwrap();
             volume.cairn(&["checkpoint", "--now"]).ok();
         }
-        assert!(await_alarm(&volume, "s3/trim").contains("--auth"));
+        await_alarm(&volume, "s3/trim");
+        assert!(volume.cairn(&["status"]).stdout.contains("--auth SOURCE"));
         fs::remove_file(mount.path("f13")).unwrap();
         let segments = bucket.count("/journal/");
 
@@ -178,7 +179,7 @@ fn backups_work_without_deletions_and_prune_takes_other_keys() {
     assert!(bucket.count("-released") >= 2);
 
     let prune = |url: &str| world.cairn(&["backup", "prune", "--from", url, "--keep-last", "1"]);
-    prune(&bucket.usual).fails(1, &["AccessDenied"]);
+    prune(&bucket.usual).fails(1, &["keys that can delete"]);
     assert_eq!(bucket.count("cairn-backup/backups/"), 2);
     prune(&bucket.deleting).ok();
     assert_eq!(bucket.count("cairn-backup/backups/"), 1);
