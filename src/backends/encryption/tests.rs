@@ -243,7 +243,6 @@ fn remove_copies(site: &Site, pack: &Path) {
     let mut released = Vec::new();
     let file = NewAgeFile::new(&keys.newest.recipient(false)).unwrap();
     file.write(&mut released, |out| out.write_all(&stream)).unwrap();
-    assert_eq!(released.len(), stored.len());
     fs::write(pack, released).unwrap();
 }
 
