@@ -159,8 +159,10 @@ fn locks_are_set_on_old_objects_and_renewed() {
     // A renewal that is due succeeds even if `lock=` is now shorter than the existing locks.
     volume.cairn(&["backend", "set", "s3", "lock=7d"]).ok();
     minio.request("PUT", "locked/p/tmp/lock-renewal", &["-d", r#"{"started":1,"period":2592000}"#]);
-    let _mount = volume.mount();
+    let mount = volume.mount();
     wait_until("the locks are renewed", || minio.last_renewal().contains("604800"));
+    // A mount deletes names, and one that goes after the listing would seem to have no lock.
+    mount.umount().ok();
     assert!(minio.locks().iter().all(|left| *left > 8 * DAY));
 
     let unlockable = minio.url("plain", "&lock=30d");
