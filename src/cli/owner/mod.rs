@@ -4,7 +4,7 @@
 //! environment, no open file, and no terminal into which it could type.
 
 mod child;
-mod links;
+pub(super) mod links;
 mod parent;
 
 use std::ffi::OsString;
@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 pub(super) use self::child::drop_privileges;
-pub(super) use self::links::refuse_planted_links;
 use crate::types::error::Result;
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;

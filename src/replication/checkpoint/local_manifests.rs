@@ -8,7 +8,6 @@ use crate::content::{Profile, import_file};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::{BaseEntry, FileEntry, Manifest, WrittenFile};
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::Head;
 use crate::replication::policy::Policy;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
@@ -59,8 +58,8 @@ fn newest_first(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// Returns the newest local checkpoint that can be loaded, and the paths of the manifests after it.
-pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Head, Vec<PathBuf>)>> {
+/// Returns the bytes of the newest local manifest that can be loaded, and the paths of those after it.
+pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf>)>> {
     let is_intact = |file: &FileEntry| {
         file.cid.parse().is_ok_and(|root| has_content(&dir.join(Manifest::local_name(file)), &root))
     };
@@ -77,8 +76,8 @@ pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Head, Vec<PathBuf>)>
             Err(error) if error.raw_os_error() == Some(libc::EIO) => Vec::new(),
             read => read?,
         };
-        match Head::decode(bytes.into()) {
-            Ok(head) if is_loadable(&head.manifest) => return Ok(Some((head, skipped))),
+        match Manifest::decode(&bytes) {
+            Ok(manifest) if is_loadable(&manifest) => return Ok(Some((bytes, skipped))),
             Err(error @ MetadataError::TooNew { .. }) => return Err(error.into()),
             _ => skipped.push(path),
         }

@@ -135,8 +135,9 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
     let _lock = Lock::take(dir)?;
     finish(dir)?;
     let found = newest_loadable(&dir.join("checkpoints")).map_err(unrepairable)?;
-    let (head, skipped) =
+    let (manifest, skipped) =
         found.ok_or_else(|| unrepairable("the folder has no intact checkpoint"))?;
+    let head = Head::decode(manifest.into()).map_err(unrepairable)?;
 
     let loaded = load(dir, Stage::create(dir)?, &head).and_then(|(stage, redone)| {
         index_blocks(dir, &profile, &stage.namespace).map(|()| (stage, redone))
