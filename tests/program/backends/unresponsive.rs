@@ -459,12 +459,14 @@ fn blocked_writes_stay_within_memory_budget() {
     }
     let mount = lost.mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
     hanging.hang();
-    // Each write needs the preceding bytes of its page.
+    // Each write needs the preceding bytes of its page. All files are opened first, because a full
+    // budget holds back every request.
     let script = "import os, sys, threading\n\
         os.chdir(sys.argv[1])\n\
         told = os.open(sys.argv[2], os.O_WRONLY | os.O_CREAT | os.O_APPEND)\n\
+        files = [os.open(str(n), os.O_WRONLY) for n in range(int(sys.argv[3]))]\n\
         def write(n):\n\
-        \x20   f = os.open(str(n), os.O_WRONLY)\n\
+        \x20   f = files[n]\n\
         \x20   os.write(told, b'.')\n\
         \x20   assert os.pwrite(f, bytes([n % 251 + 1]) * 1000000, 100) == 1000000\n\
         \x20   os.close(f)\n\
