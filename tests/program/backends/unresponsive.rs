@@ -205,13 +205,12 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
         cannot_run("a pid namespace needs root");
     }
     // An interrupted caller gets EINTR.
-    let script = "import os, signal, sys\n\
+    let script = "import ctypes, errno, os, signal, sys\n\
         signal.signal(signal.SIGTERM, lambda *_: None)\n\
+        fsync = ctypes.CDLL(None, use_errno=True).fsync\n\
         f = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT)\n\
         os.write(f, b'x' * 200000)\n\
-        import ctypes, errno\n\
-        c = ctypes.CDLL(None, use_errno=True)\n\
-        r = c.fsync(f)\n\
+        r = fsync(f)\n\
         sys.exit(7 if r == -1 and ctypes.get_errno() == errno.EINTR else 1)\n";
     let to = mount.path("told");
     let mut child = start(&world, &["python3", "-c", script, to.to_str().unwrap()]);
