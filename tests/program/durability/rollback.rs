@@ -100,7 +100,7 @@ fn gc_keeps_the_fallback_and_unsent_files_leave_no_name() {
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     mount.kill();
     let (volume, run) = world.recover_mixed("b", "recovered");
-    assert!(run.stderr.contains("/fresh") && run.stderr.contains("files: 1 of 2"), "{run:?}");
+    assert!(run.stderr.contains("/fresh") && run.stderr.contains("verified: 1 of 2"), "{run:?}");
     let (mount, _) = volume.mount_apart(&[]);
     assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
     volume.cairn(&["sync"]).ok();
@@ -126,7 +126,7 @@ fn fast_forward_leaves_no_name_for_an_unsent_file() {
     volume.cairn(&["fsck", "--deep"]).ok();
     mount.umount().ok();
     let (_, run) = world.recover("b", "recovered");
-    assert!(run.stderr.contains("files: 1 of 1"), "{run:?}");
+    assert!(run.stderr.contains("verified: 1 of 1"), "{run:?}");
 }
 
 #[test]
