@@ -39,7 +39,7 @@ pub(crate) struct GcArguments {
     /// Give up the backend's last whole state, to make room. Until it has caught up, it alone may restore no consistent state.
     #[arg(long, requires_all = ["run", "backend"])]
     pub abandon_whole: bool,
-    /// Use the backend with these keys for this run, also if it has collect=0, and trim its journal. SOURCE is written as for auth=, such as file:PATH.
+    /// Use the backend with these keys for this run, also if it has collect=0, and trim its journal. SOURCE is written as for auth=.
     #[arg(long, value_name = "SOURCE", requires_all = ["run", "backend"])]
     pub auth: Option<String>,
 }
