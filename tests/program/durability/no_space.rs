@@ -66,10 +66,13 @@ fn full_disk_uploads_the_versions_that_only_it_has() {
     volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
     assert_eq!(versions_only_on(&volume, "b"), 0, "they stay local while there is space");
 
+    let free_before = disk.free();
     disk.fill(70 * MIB);
+    // The ballast also takes what the daemon frees while it grows.
+    let ballast = fs::metadata(disk.at.join("ballast")).unwrap().len();
     wait_until("the space is free", || {
         volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
-        disk.free() > 85 * MIB
+        disk.free() + ballast > free_before + 15 * MIB
     });
     assert_eq!(versions_only_on(&volume, "b"), 2);
     assert_films(&volume_remounted(&volume, mount), &points);
