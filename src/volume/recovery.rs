@@ -284,7 +284,7 @@ impl Discovered {
         Ok(Self { named, source: source.backend, addresses, survey, saved })
     }
 
-    /// Returns the error for a backend that has archived objects. What is missing may be in them, so it
+    /// Returns the error for a backend that has archived objects. Missing data may be in them, so it
     /// must be neither rolled back nor reported as lost.
     fn archived(&self) -> Option<Error> {
         let mut backends = self.addresses.iter().zip(&self.survey.backends);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::metadata::{MetadataError, Namespace};
 use crate::types::{Ino, Name, printable_path};
 
-/// What has happened to a file.
+/// The way in which a recovery has lost a file or its changes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Loss {
     RolledBack,

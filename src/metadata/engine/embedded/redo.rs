@@ -25,7 +25,7 @@ pub(crate) enum Redone {
     All,
 }
 
-/// What one unbroken run of commits shows about a checkpoint.
+/// The position of an unbroken run of commits relative to a checkpoint.
 #[derive(Default)]
 struct Run {
     number: usize,
