@@ -4,6 +4,7 @@ Usage: quirks.py UPSTREAM_PORT DIRECTORY. It prints its port. DIRECTORY/quirks n
 quirks, and each request is appended to DIRECTORY/requests.
 """
 
+import contextlib
 import http.client
 import random
 import re
@@ -48,6 +49,11 @@ class Handler(BaseHTTPRequestHandler):
 
     def log_message(self, *_):
         pass
+
+    def handle(self):
+        # A client drops its other requests when one has failed.
+        with contextlib.suppress(ConnectionError):
+            super().handle()
 
     def record(self, status, origin):
         trash = self.headers["X-NC-Skip-Trashbin"]

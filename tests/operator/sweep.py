@@ -16,15 +16,22 @@ from stores import environment
 from sweep_site import Site
 from system import isolated, run, run_in_namespace
 
-PARTS = [f"{sweep}-{encoding}" for sweep in ("file", "s3", "requests") for encoding in ("plain", "encrypted")]
+SWEEPS = {
+    "recover-s3": sweep_objects.sweep_recoveries,
+    "recover-file": sweep_objects.sweep_recoveries,
+    "requests-s3": sweep_requests.sweep,
+    "scrub-s3": sweep_objects.sweep_scrubs,
+    "scrub-file": sweep_objects.sweep_scrubs,
+}
+# The longest come first, so that the workers finish together.
+PARTS = [f"{sweep}-{encoding}" for sweep in SWEEPS for encoding in ("encrypted", "plain")]
 
 
 def run_here(options):
-    sweep, encoding = options.parts[0].split("-")
+    sweep, kind, encoding = options.parts[0].split("-")
     run("mount", "-t", "tmpfs", "-o", "mode=700", "none", options.inside)
-    site = Site(options.cairn, options.inside, "file" if sweep == "file" else "s3", encoding == "encrypted")
-    module = sweep_requests if sweep == "requests" else sweep_objects
-    module.sweep(site, options)
+    site = Site(options.cairn, options.inside, kind, encoding == "encrypted")
+    SWEEPS[f"{sweep}-{kind}"](site, options)
 
 
 def run_part(options, part):

@@ -10,6 +10,8 @@ from sweep_site import lost_files, run_trials, write_files
 from system import require, run
 
 FILES = 1000
+# A scrub must return every file, however many there are. These leave the same kinds of objects.
+SCRUBBED_FILES = 100
 FILE_BYTES = 20_000
 SECTOR_BYTES = 4096
 # The most files that one flipped bit or bad sector may cost.
@@ -17,7 +19,7 @@ MAX_LOST = 20
 
 
 class ObjectSweep:
-    def __init__(self, site):
+    def __init__(self, site, file_count):
         self.site = site
         self.url = site.store.url()
         self.is_bucket = site.store.kind == "s3"
@@ -31,7 +33,7 @@ class ObjectSweep:
         run("cc", "-shared", "-fPIC", "-O", "-o", self.library, Path(__file__).with_name("bad_sector.c"))
 
         generator = random.Random(1)
-        self.files = {f"f{number:04}": generator.randbytes(FILE_BYTES) for number in range(FILES)}
+        self.files = {f"f{number:04}": generator.randbytes(FILE_BYTES) for number in range(file_count)}
         self.write_history()
 
     def write_history(self):
@@ -39,14 +41,15 @@ class ObjectSweep:
         site = self.site
         volume = site.create("volume", self.url, "min=2,target=2,wait_on=fsync")
         files = list(self.files.items())
+        older = len(files) * 9 // 10
         with site.mounted(volume) as at:
-            write_files(at, {"deleted": bytes(range(256)), **dict(files[:900])})
+            write_files(at, {"deleted": bytes(range(256)), **dict(files[:older])})
             site.cairn("sync", at)
             (at / "deleted").unlink()
             site.cairn("gc", "--run", "--no-grace", "--volume", volume)
             site.cairn("snapshot", "create", "kept", "--volume", volume)
             site.cairn("checkpoint", "--base", at)
-            write_files(at, dict(files[900:]))
+            write_files(at, dict(files[older:]))
             site.cairn("sync", at)
 
         volume.rename(self.intact_volume)
@@ -54,7 +57,7 @@ class ObjectSweep:
             run("rclone", "copy", self.bucket, self.objects)
         shutil.copytree(self.objects, self.intact)
 
-    def trials(self):
+    def trials(self, check):
         for path in sorted(self.intact.rglob("*")):
             size = path.stat().st_size
             if path.is_dir() or size == 0:
@@ -65,8 +68,7 @@ class ObjectSweep:
             harms = [("delete", 0), ("cut", size // 2), *(("flip", at) for at in offsets), *(("sector", at) for at in sectors)]
             name = path.relative_to(self.intact)
             for harm, offset in harms:
-                for check in (self.lose_machine, self.scrub):
-                    yield f"{check.__name__} {harm} {name} at {offset} of {size}", functools.partial(check, name, harm, offset)
+                yield f"{harm} {name} at {offset} of {size}", functools.partial(check, name, harm, offset)
 
     @contextlib.contextmanager
     def damaged(self, name, harm, offset):
@@ -133,5 +135,11 @@ class ObjectSweep:
         require(not lost, f"{len(lost)} files are lost after the scrub")
 
 
-def sweep(site, options):
-    run_trials(ObjectSweep(site).trials(), options)
+def sweep_recoveries(site, options):
+    objects = ObjectSweep(site, FILES)
+    run_trials(objects.trials(objects.lose_machine), options)
+
+
+def sweep_scrubs(site, options):
+    objects = ObjectSweep(site, SCRUBBED_FILES)
+    run_trials(objects.trials(objects.scrub), options)

@@ -7,9 +7,12 @@ import random
 import re
 import shutil
 import signal
+import time
 
 from stores import Store
 from system import Violation, attempt, require, run
+
+PROGRESS_SECONDS = 120
 
 
 def write_files(folder, files):
@@ -37,14 +40,22 @@ def run_trials(trials, options):
     random.Random(f"{options.seed} {options.parts[0]}").shuffle(trials)
     chosen = trials[:options.sample or None]
 
+    part = options.parts[0]
+    start = time.monotonic()
+    next_report = start + PROGRESS_SECONDS
     failures = 0
-    for name, trial in chosen:
+    for number, (name, trial) in enumerate(chosen, 1):
         try:
             trial()
         except Violation as violation:
-            print(f"{options.parts[0]}: FAILED {name}: {violation}", flush=True)
+            print(f"{part}: FAILED {name}: {violation}", flush=True)
             failures += 1
-    print(f"{options.parts[0]}: ran {len(chosen)} of {len(trials)} trials, of which {failures} failed", flush=True)
+        if time.monotonic() > next_report:
+            print(f"{part}: at trial {number} of {len(chosen)}", flush=True)
+            next_report = time.monotonic() + PROGRESS_SECONDS
+
+    seconds = time.monotonic() - start
+    print(f"{part}: ran {len(chosen)} of {len(trials)} trials in {seconds:.0f} s, of which {failures} failed", flush=True)
     require(failures == 0, "some trials failed")
 
 
