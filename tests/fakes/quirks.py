@@ -25,6 +25,7 @@ last_write = {}
 old_objects = set()
 # The signatures of the requests that an `each-` quirk has failed. A repetition has the same one.
 failed_requests = set()
+connections = set()
 
 
 def with_directories(listing):
@@ -51,9 +52,24 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def handle(self):
+        with LOCK:
+            is_refused = len(connections) >= 4 and "four-connections" in (DIRECTORY / "quirks").read_text()
+            if not is_refused:
+                connections.add(self)
+        if is_refused:
+            self.reset()
+            return
+
         # A client drops its other requests when one has failed.
         with contextlib.suppress(ConnectionError):
             super().handle()
+        with LOCK:
+            connections.remove(self)
+
+    def reset(self):
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.connection.close()
+        self.close_connection = True
 
     def record(self, status, origin):
         trash = self.headers["X-NC-Skip-Trashbin"]
@@ -108,12 +124,12 @@ class Handler(BaseHTTPRequestHandler):
             self.forward(body)
 
         self.record(fault, "imitated")
-        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        self.connection.close()
-        self.close_connection = True
+        self.reset()
 
     def refusal(self, quirks):
         """Returns the status and code with which an imitated store rejects this request."""
+        if "rejects-logins" in quirks:
+            return 401, "Unauthorized"
         if "no-batch-delete" in quirks and self.command == "POST":
             return 501, "NotImplemented"
         if "no-deletes" in quirks and self.command == "DELETE":

@@ -104,6 +104,15 @@ impl Failure {
         }
     }
 
+    /// Returns whether a server that has too many connections could fail in this way.
+    pub fn may_be_connection_limit(&self) -> bool {
+        match self.what {
+            Cause::Status(429 | 503, _) => self.retry_after_ms.is_none(),
+            Cause::NoAnswer(TransportFailure::Refused | TransportFailure::Broken) => true,
+            _ => false,
+        }
+    }
+
     pub fn is_archived(&self) -> bool {
         let Cause::Status(_, code) = &self.what else { return false };
         matches!(code.as_str(), ARCHIVED | "BlobArchived" | "BlobBeingRehydrated")

@@ -31,7 +31,7 @@ impl<'w> Quirks<'w> {
         fs::write(self.world.path("quirks"), quirks).unwrap();
     }
 
-    fn requests(&self) -> String {
+    pub fn requests(&self) -> String {
         fs::read_to_string(self.world.path("requests")).unwrap()
     }
 }
@@ -349,4 +349,26 @@ fn assert_sftp_needs_durable(rclone: &std::path::Path) {
     let url = url + "&durable=1";
     world.cairn(&["backend", "test", "--make", &url]).ok();
     assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
+}
+
+#[test]
+fn mount_and_backup_share_a_limit_of_four_connections() {
+    let world = World::mountable();
+    let server = s3(&world);
+    let proxy = Quirks::start(&world, server.port(), "four-connections");
+    let url = server.url_by(proxy.fake.port(), "backend", "");
+    let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2,wait_on=fsync");
+    let mount = volume.mount();
+    fs::write(mount.path("large"), Random::new(1).bytes(40 << 20)).unwrap();
+    write_files(&mount.at, 0..20);
+    volume.cairn(&["sync"]).ok();
+
+    let target = server.url_by(proxy.fake.port(), "backups", "");
+    world.cairn(&["backup", "create", &mount.text(""), "--to", &target]).ok();
+    mount.umount().ok();
+
+    world.cairn(&["backup", "restore", "--from", &target, "--to", "restored"]).ok();
+    let recovered = world.folder("recovered");
+    recovered.cairn(&["recover", "--from", &url, "--full"]).ok();
+    world.assert_same_tree(&recovered.mount().at, &world.path("restored"));
 }

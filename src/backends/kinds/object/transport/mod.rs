@@ -7,10 +7,11 @@
 
 pub(crate) mod checksums;
 mod concurrency;
+mod pool;
 mod servers;
 
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,11 +22,9 @@ use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, Url};
 
 use self::checksums::{CONTENT_MD5, Checksums};
-use self::concurrency::Concurrency;
+use self::pool::{Connections, Pool};
 use super::error::{ARCHIVED, Cause, Failure};
-use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
-use crate::backends::http::send_queues::SendQueues;
 use crate::backends::notice::{Notices, Topic};
 use crate::backends::pacing::{Priority, admit_download, admit_request};
 use crate::runtime::progress::{self, Transfer};
@@ -46,17 +45,10 @@ const FOLDER_MAX: usize = 64 << 20;
 /// Maximum size of an error response body that is read.
 const ERROR_BODY_MAX: usize = 64 << 10;
 
-/// A client that is built at its first use, because loading the certificates takes time.
-type LazyClient = LazyLock<Option<Client>, Box<dyn FnOnce() -> Option<Client> + Send>>;
-
 /// An HTTP client that limits the number of in-flight requests.
 #[derive(Clone)]
 pub(crate) struct Transport {
-    client: Client,
-    /// Opens a connection for each request.
-    unpooled: Arc<LazyClient>,
-    queues: SendQueues,
-    concurrency: Arc<Concurrency>,
+    pool: Arc<Pool>,
     uploads: Arc<TransferWindow>,
     pub checksums: Arc<Checksums>,
     pub notices: Arc<Notices>,
@@ -68,15 +60,8 @@ impl Transport {
     /// # Errors
     /// Returns a message if the certificates cannot be loaded.
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self> {
-        let queues = SendQueues::default();
-        let client = client::client(ca, is_loopback, &queues)?;
-        let builder = queues.attach(client::builder(ca, is_loopback)?).pool_max_idle_per_host(0);
-        let unpooled = Arc::new(LazyClient::new(Box::new(move || builder.build().ok())));
         Ok(Self {
-            client,
-            unpooled,
-            queues,
-            concurrency: Arc::default(),
+            pool: Arc::new(Pool::open(ca, is_loopback)?),
             uploads: TransferWindow::new(UPLOAD_TIME),
             checksums: Arc::default(),
             notices: Arc::default(),
@@ -123,37 +108,41 @@ impl Transport {
         parts: &Parts,
         body: &Bytes,
     ) -> Result<http::Response<Bytes>, Failure> {
-        let mut client = &self.client;
+        let mut avoids_pool = false;
         for attempt in 1..ATTEMPTS {
-            let failure = match self.attempt(client, parts, body).await {
-                Err(failure) if self.is_worth_repeating(&failure) => failure,
-                result => return result,
+            let connections = self.pool.current();
+            let client = if avoids_pool { connections.unpooled() } else { &connections.client };
+            let failure = match self.attempt(&connections, client, parts, body).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
             };
+            avoids_pool = false;
+            if failure.may_be_connection_limit() && self.pool.join_other(&connections, &parts.uri) {
+                continue;
+            }
+            if !is_worth_repeating(&failure, &connections) {
+                return Err(failure);
+            }
             tracing::debug!(%failure, attempt, "repeating a request");
 
             // A server may close the connection after a response without announcing it (MinIO and
             // s3s-fs do so when they reject a request before reading the body), and the next request
             // is then lost. Other connections in the pool may be in the same state.
             if attempt == 1 && failure.what == Cause::NoAnswer(TransportFailure::Broken) {
-                client = Option::as_ref(&self.unpooled).unwrap_or(&self.client);
+                avoids_pool = true;
                 continue;
             }
-            client = &self.client;
             let longest = FIRST_PAUSE * (1 << (attempt - 1));
             tokio::time::sleep(longest.mul_f64(fastrand::f64().midpoint(1.0))).await;
         }
-        self.attempt(client, parts, body).await
-    }
 
-    fn is_worth_repeating(&self, failure: &Failure) -> bool {
-        match failure.what {
-            Cause::NoAnswer(TransportFailure::Refused) => self.concurrency.has_responded_recently(),
-            _ => failure.is_passing(),
-        }
+        let connections = self.pool.current();
+        self.attempt(&connections, &connections.client, parts, body).await
     }
 
     async fn attempt(
         &self,
+        connections: &Arc<Connections>,
         client: &Client,
         parts: &Parts,
         body: &Bytes,
@@ -174,17 +163,18 @@ impl Transport {
             self.uploads.admit_now(bytes)
         };
         admit_request().await;
+        let concurrency = &connections.concurrency;
         let _permit = match priority {
             Priority::Urgent => None,
-            _ => Some(self.concurrency.acquire().await.map_err(|error| unsent(error.to_string()))?),
+            _ => Some(concurrency.acquire().await.map_err(|error| unsent(error.to_string()))?),
         };
 
-        let answer = self.queues.send(request).await.map_err(Failure::of_sending);
+        let answer = connections.queues.send(request).await.map_err(Failure::of_sending);
         match &answer {
             Ok(answer) if !matches!(answer.status().as_u16(), 429 | 503) => {
-                self.concurrency.note_response();
+                connections.note_response(&parts.uri);
             }
-            _ => self.concurrency.note_refusal(),
+            _ => concurrency.note_refusal(),
         }
         let answer = answer?;
         let status = answer.status();
@@ -212,6 +202,15 @@ impl Transport {
         let mut response = http::Response::new(data);
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         Ok(response)
+    }
+}
+
+fn is_worth_repeating(failure: &Failure, connections: &Connections) -> bool {
+    match failure.what {
+        Cause::NoAnswer(TransportFailure::Refused) => {
+            connections.concurrency.has_responded_recently()
+        }
+        _ => failure.is_passing(),
     }
 }
 

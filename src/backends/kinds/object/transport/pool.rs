@@ -1,0 +1,102 @@
+//! The connections of a transport, which it shares with another if their server limits connections.
+//!
+//! A backend and a backup target may be on one server. The idle connections of one would use up its limit,
+//! so a transport whose request is refused gives up its own connections for those of the other.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
+
+use http::Uri;
+use parking_lot::Mutex;
+use reqwest::Client;
+
+use super::concurrency::Concurrency;
+use crate::backends::http::client;
+use crate::backends::http::send_queues::SendQueues;
+use crate::types::error::Result;
+
+/// A client that is built at its first use, because loading the certificates takes time.
+type LazyClient = LazyLock<Option<Client>, Box<dyn FnOnce() -> Option<Client> + Send>>;
+
+/// The connections that a server has answered on, and that others may therefore join.
+static ANSWERED: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
+
+/// The clients for one server, and the limit of their requests in flight.
+pub(super) struct Connections {
+    pub client: Client,
+    unpooled: LazyClient,
+    pub queues: SendQueues,
+    pub concurrency: Concurrency,
+    ca: Option<PathBuf>,
+    /// Set by the first response.
+    origin: OnceLock<String>,
+}
+
+fn origin_of(uri: &Uri) -> String {
+    let authority = uri.authority().map_or("", http::uri::Authority::as_str);
+    format!("{}://{authority}", uri.scheme_str().unwrap_or_default())
+}
+
+impl Connections {
+    /// Returns a client that opens a connection for each request.
+    pub fn unpooled(&self) -> &Client {
+        Option::as_ref(&self.unpooled).unwrap_or(&self.client)
+    }
+
+    pub fn note_response(self: &Arc<Self>, uri: &Uri) {
+        self.concurrency.note_response();
+        if self.origin.get().is_none() && self.origin.set(origin_of(uri)).is_ok() {
+            let mut answered = ANSWERED.lock();
+            answered.retain(|other| other.strong_count() > 0);
+            answered.push(Arc::downgrade(self));
+        }
+    }
+}
+
+/// The connections that a transport uses now.
+pub(super) struct Pool(Mutex<Arc<Connections>>);
+
+impl Pool {
+    pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self> {
+        let queues = SendQueues::default();
+        let client = client::client(ca, is_loopback, &queues)?;
+        let builder = queues.attach(client::builder(ca, is_loopback)?).pool_max_idle_per_host(0);
+        Ok(Self(Mutex::new(Arc::new(Connections {
+            client,
+            unpooled: LazyClient::new(Box::new(move || builder.build().ok())),
+            queues,
+            concurrency: Concurrency::default(),
+            ca: ca.map(Path::to_owned),
+            origin: OnceLock::new(),
+        }))))
+    }
+
+    pub fn current(&self) -> Arc<Connections> {
+        Arc::clone(&self.0.lock())
+    }
+
+    /// Replaces the `refused` connections by others to the server of `uri` that trust the same
+    /// certificates. Returns false if this process has none.
+    pub fn join_other(&self, refused: &Arc<Connections>, uri: &Uri) -> bool {
+        let mut answered = ANSWERED.lock();
+        let mut current = self.0.lock();
+        if !Arc::ptr_eq(&current, refused) {
+            return true;
+        }
+
+        let origin = origin_of(uri);
+        let is_alternative = |other: &Arc<Connections>| {
+            !Arc::ptr_eq(other, refused)
+                && other.origin.get() == Some(&origin)
+                && other.ca == refused.ca
+        };
+        let Some(other) = answered.iter().filter_map(Weak::upgrade).find(is_alternative) else {
+            return false;
+        };
+
+        // Otherwise the two could swap their connections.
+        answered.retain(|one| one.as_ptr() != Arc::as_ptr(refused));
+        *current = other;
+        true
+    }
+}
