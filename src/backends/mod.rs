@@ -51,6 +51,7 @@ pub(crate) use self::error::Condition;
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{is_public, plaintext_warning, public_warning};
 pub(crate) use self::http::client as http_client;
+pub(crate) use self::http::rejections::forget_rejected_passwords;
 pub(crate) use self::http::trust::Trust;
 pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCipher};
 pub use self::kinds::cluster::ClusterBackend;
@@ -64,7 +65,6 @@ pub use self::kinds::pinning::PinningBackend;
 #[cfg(feature = "rclone")]
 pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub(crate) use self::kinds::s3::lock::{ObjectLock, Renewed};
-pub(crate) use self::kinds::webdav::rejections::forget_rejected_passwords;
 pub(crate) use self::layout::archived::{archived_error, has_met_archived};
 pub use self::layout::blocks::block_paths;
 pub(crate) use self::layout::pack::encoded::age_payload::{

@@ -127,6 +127,7 @@ impl Operation for Heal {
             }
             (None, None) => Scope::All,
         };
+        crate::backends::forget_rejected_passwords();
         volume.replicator.look_at_space();
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);

@@ -164,6 +164,7 @@ fn try_add(
     replaced: Option<&BackendId>,
     mountpoint: Option<&Path>,
 ) -> Result<Addition> {
+    crate::backends::forget_rejected_passwords();
     let known = volume.registry.specs();
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
     // Of the disks that take turns at one path, the one that is plugged in is meant.

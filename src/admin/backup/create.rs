@@ -27,6 +27,7 @@ const CACHE_FOLDER: &str = "backup-cache";
 
 impl Operation for CreateBackup {
     fn run(self, context: Context<'_>) -> Result<Created> {
+        crate::backends::forget_rejected_passwords();
         create_backup(&mut Job::of(context), &self)
     }
 }

@@ -213,6 +213,7 @@ impl Builder<'_> {
 
 impl Operation for ImportBackup {
     fn run(self, context: Context<'_>) -> Result<ImportedBackup> {
+        crate::backends::forget_rejected_passwords();
         let mut job = Job::of(context);
         let volume = job.volume;
         let backend = self.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;

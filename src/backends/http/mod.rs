@@ -6,6 +6,7 @@ pub(crate) mod client;
 pub(super) mod error;
 pub(super) mod lost_requests;
 pub(super) mod multipart;
+pub(super) mod rejections;
 pub(super) mod rpc;
 pub(super) mod send_queues;
 pub(super) mod trust;

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use super::address::Address;
 use super::error::ErrorHints;
 use super::multipart::ChunkedBody;
+use super::rejections::{Login, PAUSE_NOTE};
 use super::send_queues::SendQueues;
 use super::{client, error, multipart};
 use crate::backends::error::{BackendError, ErrorKind};
@@ -219,8 +220,18 @@ impl Rpc {
         if !arguments.is_empty() {
             url.query_pairs_mut().extend_pairs(arguments);
         }
+
+        let secret = self.secret.read().clone();
+        let login = secret.as_ref().and_then(|secret| self.login(secret));
+        if login.is_some_and(Login::is_paused) {
+            self.refused.store(true, Ordering::Release);
+            let mut error = (self.words.answer)(&self.at, StatusCode::UNAUTHORIZED, None, b"");
+            error.message = format!("{} {PAUSE_NOTE}", error.message);
+            return Err(error);
+        }
+
         let mut request = self.client.request(method, url);
-        if let Some(secret) = self.secret.read().clone() {
+        if let Some(secret) = secret {
             request = request.header(self.key_header.clone().unwrap_or(AUTHORIZATION), secret);
         }
         for (name, value) in headers {
@@ -240,6 +251,12 @@ impl Rpc {
             .await
             .map_err(|cut| error::of_transport(self.words, &self.at, cut))?;
         let status = response.status();
+        match login {
+            Some(login) if status == StatusCode::UNAUTHORIZED => login.note_rejection(),
+            Some(login) if status.is_success() => login.note_acceptance(),
+            _ => {}
+        }
+
         let wait = client::retry_after_ms(response.headers());
         let (words, at) = (self.words, self.at.clone());
         let headers = response.headers().clone();
@@ -254,6 +271,12 @@ impl Rpc {
         // Report the status even if the error body cannot be read.
         let body = answer.whole(LINE_MAX).await.unwrap_or_default();
         Err((self.words.answer)(&self.at, status, wait, &body))
+    }
+
+    /// Returns `None` for a token. A service may refuse one for a single path, and blocks nobody for it.
+    fn login(&self, secret: &HeaderValue) -> Option<Login> {
+        let is_password = secret.as_bytes().starts_with(b"Basic ");
+        is_password.then(|| Login::new(self.base.as_str(), secret.as_bytes()))
     }
 
     /// Sends a Kubo request and parses the response as one JSON value.

@@ -56,6 +56,8 @@ const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
             "accessdenied",
             "invalidaccesskeyid",
             "error 401",
+            "unable to authenticate",
+            "530 login",
         ],
         ErrorKind::Denied,
         "access denied: check the remote's credentials and permissions",
@@ -66,6 +68,14 @@ const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
         "check the server and the network",
     ),
 ];
+
+/// Lower-case fragments with which `WebDAV`, SSH and FTP servers reject a login.
+const REJECTED_LOGINS: [&str; 3] = ["401 unauthorized", "unable to authenticate", "530 login"];
+
+pub(super) fn is_rejected_login(text: &str) -> bool {
+    let lower = text.to_lowercase();
+    REJECTED_LOGINS.iter().any(|part| lower.contains(part))
+}
 
 /// Converts the error text of a call. `is_upload` decides what Drive's limit message means.
 pub(super) fn of_text(text: &str, is_upload: bool) -> BackendError {

@@ -18,10 +18,11 @@ use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 use uuid::Uuid;
 
-use super::error::{DAILY_LIMIT_DELAY_MS, of_text};
+use super::error::{DAILY_LIMIT_DELAY_MS, is_rejected_login, of_text};
 use super::process::{Launcher, Server, Supervisor};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::TransportFailure;
+use crate::backends::http::rejections::{Login, PAUSE_NOTE};
 use crate::backends::http::{lost_requests, send_queues};
 use crate::backends::kinds::object::Extension;
 use crate::backends::kinds::object::adapter::Objects;
@@ -73,6 +74,8 @@ impl Item {
 pub(super) struct Remote {
     rclone: Supervisor,
     fs: String,
+    /// Changes with the configuration file, if the URL names one.
+    login: Login,
     features: Features,
     writable: bool,
     calls: Semaphore,
@@ -93,8 +96,11 @@ impl Remote {
         struct Info {
             features: Features,
         }
+        // rclone reports a file that it cannot read.
+        let config = launcher.config.as_ref().and_then(|path| std::fs::read(path).ok());
         let mut remote = Self {
             rclone: Supervisor::new(launcher).await?,
+            login: Login::new(&fs, &config.unwrap_or_default()),
             fs,
             features: Features::default(),
             writable,
@@ -123,6 +129,10 @@ impl Remote {
         }
         admit_request().await;
         let _permit = self.calls.acquire().await.map_err(|error| other(error.to_string()))?;
+        if self.login.is_paused() {
+            return Err(of_text(&format!("401 Unauthorized {PAUSE_NOTE}"), is_upload));
+        }
+
         let (client, request) = request.build_split();
         let response = async { lost_requests::execute(&client, request?).await };
         let response = response.await.map_err(|error| {
@@ -139,6 +149,9 @@ impl Remote {
             |_| format!("{status}: {}", String::from_utf8_lossy(&body)),
             |one| one.error,
         );
+        if is_rejected_login(&text) {
+            self.login.note_rejection();
+        }
         let is_absent = text.ends_with("object not found") || text.ends_with("directory not found");
         if status == StatusCode::NOT_FOUND && is_absent {
             Ok(None)

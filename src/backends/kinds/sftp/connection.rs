@@ -26,6 +26,7 @@ use uuid::Uuid;
 
 use super::error::Failure;
 use super::settings::SftpSettings;
+use crate::backends::http::rejections::PAUSE_NOTE;
 use crate::runtime::progress;
 
 /// Connections per backend. The server handles the requests of one connection serially, including
@@ -95,8 +96,24 @@ fn unless<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Option<T>> {
 }
 
 impl Connection {
-    /// Starts `ssh`, opens the session and queries the server's extensions and limits.
+    /// Connects, unless the server has rejected the same keys a short while ago.
     pub async fn connect(settings: &SftpSettings) -> Result<Self, Failure> {
+        let login = settings.login();
+        if login.is_paused() {
+            return Err(Failure::Broken(format!("Permission denied {PAUSE_NOTE}")));
+        }
+
+        let connected = Self::start(settings).await;
+        match &connected {
+            Ok(_) => login.note_acceptance(),
+            Err(failure) if failure.is_rejected_login() => login.note_rejection(),
+            Err(_) => {}
+        }
+        connected
+    }
+
+    /// Starts `ssh`, opens the session and queries the server's extensions and limits.
+    async fn start(settings: &SftpSettings) -> Result<Self, Failure> {
         let pair = || {
             let (ours, theirs) = UnixStream::pair()?;
             ours.set_nonblocking(true)?;

@@ -87,6 +87,12 @@ const SSH_ERRORS: [(&str, ErrorKind, &str); 12] = [
 ];
 
 impl Failure {
+    /// Returns whether the server has accepted none of the keys that `ssh` offered.
+    pub fn is_rejected_login(&self) -> bool {
+        let Self::Broken(text) = self else { return false };
+        text.contains("Permission denied (") || text.contains("Too many authentication failures")
+    }
+
     fn kind_and_hint(&self) -> (ErrorKind, &'static str) {
         use StatusCode::{NoSuchFile, OpUnsupported, PermissionDenied};
         match self {

@@ -10,6 +10,7 @@ use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
 use crate::backends::http::client;
+use crate::backends::http::rejections::Login;
 use crate::backends::settings::flag;
 use crate::types::error::{Result, usage};
 
@@ -195,6 +196,16 @@ impl SftpSettings {
         }
         command.args(["-s", "--", &self.host, "sftp"]);
         command
+    }
+
+    /// Returns a login that changes with the files that the URL names. The agent's keys are not known.
+    pub(super) fn login(&self) -> Login {
+        let server = format!("sftp {:?} {} {:?}", self.user, self.host, self.port);
+        // `ssh` reports a file that it cannot read.
+        let files = self.identity.iter().chain(&self.config);
+        let secret: Vec<u8> =
+            files.flat_map(|path| std::fs::read(path).unwrap_or_default()).collect();
+        Login::new(&server, &secret)
     }
 }
 

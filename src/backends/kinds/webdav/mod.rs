@@ -10,7 +10,6 @@
 
 pub(crate) mod descriptor;
 mod propfind;
-pub(crate) mod rejections;
 pub(super) mod service;
 
 use std::sync::Arc;

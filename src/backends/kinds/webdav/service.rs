@@ -30,7 +30,7 @@ use tokio::sync::Mutex as Turn;
 use uuid::Uuid;
 
 use super::propfind::{Resource, ends_with_error, inside, resources};
-use super::rejections::Login;
+use crate::backends::http::rejections::{Login, PAUSE_NOTE};
 use crate::backends::kinds::object::error::{Cause, Failure, status_of};
 
 /// Objects in this directory are written in place, without a temporary name.
@@ -96,7 +96,8 @@ impl Dav {
     pub fn new(host: &str, folder: &str, secret: Option<HeaderValue>, is_read_only: bool) -> Self {
         let folder = if folder.is_empty() { "/".to_owned() } else { format!("/{folder}/") };
         let host = host.trim_end_matches('/').to_owned();
-        let login = secret.as_ref().map(|secret| Login::new(&format!("{host}{folder}"), secret));
+        let login =
+            secret.as_ref().map(|secret| Login::new(&format!("{host}{folder}"), secret.as_bytes()));
         Self(Arc::new(Server { host, folder, secret, login, is_read_only, made: Turn::default() }))
     }
 
@@ -136,9 +137,7 @@ impl Dav {
     async fn unless_paused<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let Some(login) = self.0.login else { return request.await };
         if login.is_paused() {
-            let text = "(the same password is sent again only after some minutes, or by `cairn \
-                        backend recover ID`)";
-            return Err(Failure::new(Cause::Status(401, String::new()), text).into_library());
+            return Err(Failure::new(Cause::Status(401, String::new()), PAUSE_NOTE).into_library());
         }
 
         let response = request.await;

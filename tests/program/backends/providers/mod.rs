@@ -8,6 +8,7 @@ mod minio;
 mod old_kubo;
 mod quirks;
 mod rclone;
+mod rejected_logins;
 mod self_hosted;
 
 use std::fs;

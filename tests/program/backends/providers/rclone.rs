@@ -22,7 +22,7 @@ pub(super) fn program() -> PathBuf {
 }
 
 /// An rclone configuration with the one remote `far`.
-struct Remote {
+pub(super) struct Remote {
     settings: String,
     root: String,
 }
@@ -39,7 +39,7 @@ impl Remote {
         Self::new(world, "type = local", &world.text("far"))
     }
 
-    fn webdav(world: &World, port: u16) -> Self {
+    pub fn webdav(world: &World, port: u16) -> Self {
         let user = fs::read_to_string(world.path("dav-secret")).unwrap();
         let user = user.split(':').nth(1).unwrap();
         let password = world.run_ok(program().to_str().unwrap(), &["obscure", DAV_SECRET]);
@@ -58,7 +58,7 @@ impl Remote {
         Self::new(world, &section, "bucket")
     }
 
-    fn url(&self, folder: &str, more: &str) -> String {
+    pub fn url(&self, folder: &str, more: &str) -> String {
         format!("rclone://far/{}/{folder}?{}{more}", self.root, self.settings)
     }
 }

@@ -61,7 +61,7 @@ impl<'w> Sshd<'w> {
         let config = format!(
             "Port {}\nListenAddress 127.0.0.1\nHostKey {}\nAuthorizedKeysFile {}\nPidFile none\n\
              StrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\n\
-             KexAlgorithms curve25519-sha256\nMaxStartups 100\nSubsystem {}\n",
+             KexAlgorithms curve25519-sha256\nMaxStartups 100\nLogLevel VERBOSE\nSubsystem {}\n",
             self.port,
             path("host"),
             path("authorized"),

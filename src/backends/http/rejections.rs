@@ -1,15 +1,17 @@
-//! Keeps a password that a server has rejected from being sent again for a while.
+//! Keeps a password or an SSH key that a server has rejected from being sent again for a while.
 //!
-//! Nextcloud blocks a whole address after ten failed logins in 30 minutes. The record belongs to the
-//! process, because a backend that is down is opened anew at each probe.
+//! Nextcloud blocks a whole address after ten failed logins in 30 minutes, and fail2ban after five. The
+//! record belongs to the process, because a backend that is down is opened anew at each probe.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use http::HeaderValue;
 use parking_lot::Mutex;
 
 use crate::types::cid;
+
+/// Explains a failure for which no request was sent.
+pub(crate) const PAUSE_NOTE: &str = "(tried again only after some minutes, or on request)";
 
 const FIRST_PAUSE: Duration = Duration::from_mins(3);
 const LONGEST_PAUSE: Duration = Duration::from_mins(30);
@@ -24,11 +26,11 @@ static REJECTIONS: Mutex<BTreeMap<Login, Rejection>> = Mutex::new(BTreeMap::new(
 
 /// The digest of a server's address and a secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Login([u8; 32]);
+pub(crate) struct Login([u8; 32]);
 
 impl Login {
-    pub fn new(server: &str, secret: &HeaderValue) -> Self {
-        Self(cid::sha256(&[server.as_bytes(), b" ", secret.as_bytes()].concat()))
+    pub fn new(server: &str, secret: &[u8]) -> Self {
+        Self(cid::sha256(&[server.as_bytes(), b" ", secret].concat()))
     }
 
     pub fn is_paused(self) -> bool {
@@ -65,7 +67,7 @@ mod tests {
 
     #[test]
     fn only_the_rejected_password_is_paused() {
-        let login = |secret| Login::new("paused.invalid", &HeaderValue::from_static(secret));
+        let login = |secret: &str| Login::new("paused.invalid", secret.as_bytes());
         login("old").note_rejection();
         assert!(login("old").is_paused());
         assert!(!login("new").is_paused());
