@@ -5,8 +5,10 @@ use std::time::Duration;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
-use crate::replication::{CheckpointStatus, ReplicationError};
-use crate::types::error::{Result, failed, usage};
+use crate::replication::{
+    BackendState, CheckpointStatus, LossList, ReplicationError, list_not_downloaded,
+};
+use crate::types::error::{Result, damaged, failed, usage};
 use crate::types::{Cid, counted};
 use crate::volume::Volume;
 
@@ -55,11 +57,26 @@ impl FetchFailures {
         let mut paths: Vec<_> =
             volume.paths.paths(self.examples).map_err(failed)?.into_values().collect();
         paths.sort();
-        if self.count > paths.len() as u64 {
-            paths.push("...".to_owned());
+
+        let mut losses = LossList::of_volume(&volume.dir);
+        let names = list_not_downloaded(&volume.namespace, &mut losses).map_err(failed)?;
+        losses.finish().map_err(failed)?;
+
+        // Several files may have one content, and a content may be only in snapshots.
+        let count = names.max(self.count);
+        if count > paths.len() as u64 {
+            paths.push(match names {
+                0 => "...".to_owned(),
+                _ => format!("and more; see {}", LossList::path_in(&volume.dir).display()),
+            });
         }
-        let files = counted(self.count, "file has", "files have");
-        Err(failed(format!("{files} no reachable intact copy ({}): {error}", paths.join(", "))))
+        let files = counted(count, "file has", "files have");
+        let text = format!("{files} no reachable intact copy ({}): {error}", paths.join(", "));
+
+        // A backend that does not answer may have them.
+        let statuses = volume.registry.statuses();
+        let is_unknown = statuses.iter().any(|backend| backend.state == BackendState::Down);
+        Err(if is_unknown { failed(text) } else { damaged(text) })
     }
 }
 

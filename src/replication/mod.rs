@@ -94,7 +94,7 @@ pub use self::policy::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
     WriteResult,
 };
-pub(crate) use self::recovery::availability::{Unreadable, unreadable};
+pub(crate) use self::recovery::availability::{Unreadable, list_not_downloaded, unreadable};
 pub(crate) use self::recovery::block_check::BlockCheck;
 pub use self::recovery::load::{RecoverSource, Recovered, recover};
 pub(crate) use self::recovery::load::{

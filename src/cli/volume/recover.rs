@@ -164,6 +164,9 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     }
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|error| {
+        if at.is_none() {
+            whole_state::note_way_back(&recovery.wholeness, &dir, output);
+        }
         let error =
             error.after("the volume was recovered, but not all of its files were downloaded");
         error.with_hint(format!("to use the files that are readable, run {mount}"))

@@ -75,6 +75,13 @@ fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
     )
 }
 
+/// Names the last whole state, if there is one to go back to.
+pub(super) fn note_way_back(wholeness: &Wholeness, dir: &Path, output: &Output) {
+    if let Some(state) = &wholeness.whole {
+        output.note(&how_to_go_back(state, dir));
+    }
+}
+
 /// Fails if the newest state was recovered, and is not what the user can expect.
 pub(super) fn outcome_of_newest(
     wholeness: &Wholeness,
@@ -90,11 +97,12 @@ pub(super) fn outcome_of_newest(
         .with_hint("attach the other backends, or restore what is missing from a backup"));
     }
 
-    let advice = wholeness.whole.as_ref().map(|state| how_to_go_back(state, dir));
     if !wholeness.is_mixed {
-        advice.iter().for_each(|advice| output.note(advice));
+        note_way_back(wholeness, dir, output);
         return Ok(());
     }
+
+    let advice = wholeness.whole.as_ref().map(|state| how_to_go_back(state, dir));
     Err(damaged(
         "the volume was recovered and can be mounted, but it mixes moments: the reachable backends \
          lack some saved changes and have later ones, so files that belong together, such as those \

@@ -183,3 +183,18 @@ pub(crate) fn unreadable(
     })?;
     Ok(report)
 }
+
+/// Lists every name of the files that the local store lacks. Returns their number.
+pub(crate) fn list_not_downloaded(namespace: &Namespace, losses: &mut LossList) -> Result<u64> {
+    let mut names = 0;
+    namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
+        let root = namespace.inode(entry.ino)?.content.filter(|root| !is_self_contained(root));
+        let record = root.map(|root| namespace.content(&root)).transpose()?.flatten();
+        if record.is_some_and(|record| !record.is_here()) {
+            names += 1;
+            losses.add(Loss::NotDownloaded, namespace, parent, name)?;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(names)
+}

@@ -15,6 +15,8 @@ pub(crate) enum Loss {
     Unreadable,
     /// Damage in the journal has cost a change to it.
     Outdated,
+    /// `recover --full` has found no intact copy of it.
+    NotDownloaded,
 }
 
 impl Loss {
@@ -24,11 +26,12 @@ impl Loss {
             Self::Removed => "removed",
             Self::Unreadable => "unreadable",
             Self::Outdated => "outdated",
+            Self::NotDownloaded => "not_downloaded",
         }
     }
 }
 
-/// Writes a line for each loss. The file is created with the first. The default list records nothing.
+/// Appends a line for each loss. The file is created with the first. The default list records nothing.
 #[derive(Default)]
 pub(crate) struct LossList {
     path: Option<PathBuf>,
@@ -65,7 +68,10 @@ impl LossList {
         };
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(BufWriter::new(File::create(list).map_err(cannot_write)?)),
+            none => {
+                let file = File::options().create(true).append(true).open(list);
+                none.insert(BufWriter::new(file.map_err(cannot_write)?))
+            }
         };
         writeln!(file, "{}\t{}", loss.word(), printable_path(path)).map_err(cannot_write)
     }

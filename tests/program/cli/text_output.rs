@@ -59,7 +59,7 @@ fn emptied_backend_is_reported_once() {
 
     world.run_ok("find", &["b", "-type", "f", "-size", &format!("{SIZE}c"), "-delete"]);
     let failed = world.cairn(&["recover", "--from", "b", "--volume", "damaged", "--full"]);
-    let failed = failed.fails(1, &["the volume was recovered", "more times"]);
+    let failed = failed.fails(6, &["the volume was recovered", "more times"]);
     let (paths, others): (Vec<&str>, Vec<&str>) =
         failed.stderr.lines().partition(|line| line.starts_with("  /f"));
     assert!(paths.len() == usize::from(FILES) && others.len() < 15, "{}", failed.stderr);

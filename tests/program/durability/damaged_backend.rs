@@ -178,3 +178,23 @@ fn every_lost_file_is_named() {
     let list = fs::read_to_string(recovered.dir.join("lost-files.txt")).unwrap();
     assert!((0..150).all(|n| list.contains(&format!("\t/f{n}\n"))), "{list}");
 }
+
+#[test]
+fn every_name_of_a_damaged_content_is_listed() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
+    let mount = volume.mount();
+    for n in 0..150 {
+        fs::write(mount.path(&format!("f{n}")), "the same text.\n".repeat(500)).unwrap();
+    }
+    world.cairn(&["sync", &mount.text("")]).ok();
+    mount.umount().ok();
+    let damage = "grep -rl 'the same text' b/blocks b/packs | xargs sed -i 's/the same/one more/'";
+    world.run_ok("sh", &["-c", damage]);
+
+    let recovered = world.folder("recovered");
+    let words = ["recover", "--full", "--from", &world.backend_url("b")];
+    recovered.cairn(&words).fails(6, &["150 files have no", "lost-files.txt"]);
+    let list = fs::read_to_string(recovered.dir.join("lost-files.txt")).unwrap();
+    assert!((0..150).all(|n| list.contains(&format!("not_downloaded\t/f{n}\n"))), "{list}");
+}

@@ -54,7 +54,7 @@ fn full_download_names_a_corrupt_file_and_fetches_the_others() {
     fs::write(world.path(path.trim()), vec![0; 1 << 20]).unwrap();
     let recovered = world.folder("recovered");
     let words = ["1 file has no reachable intact copy (/large)"];
-    recovered.cairn(&["recover", "--from", &world.backend_url("b"), "--full"]).fails(1, &words);
+    recovered.cairn(&["recover", "--from", &world.backend_url("b"), "--full"]).fails(6, &words);
     fs::remove_dir_all(world.path("b")).unwrap();
     all_read(&recovered.mount_apart(&["--read-only"]).0.at, 100);
 }
