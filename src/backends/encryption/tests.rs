@@ -225,6 +225,15 @@ async fn flipped_bit_in_a_frame_table_costs_nothing() {
     }
 }
 
+/// Turns the table's checksum into padding, and the copies at the end into zeros. Returns the table's length.
+fn remove_table_copies(stream: &mut [u8]) -> usize {
+    let table_end = 8 + u32::from_le_bytes(stream[4..8].try_into().unwrap()) as usize;
+    stream[table_end] = 0x50;
+    let copy = stream.windows(8).rposition(|title| title == b"CAIRNFT1").unwrap();
+    stream[copy - 8..].fill(0);
+    table_end
+}
+
 /// Gives a pack the form that release 95125673 wrote, without copies of its header and its table.
 fn remove_copies(site: &Site, pack: &Path) {
     let keys = Keys::new(site.keys.load().unwrap().unwrap()).unwrap();
@@ -233,17 +242,39 @@ fn remove_copies(site: &Site, pack: &Path) {
     let payload = AgePayload::open(&stored, len, &keys.newest.identities()).unwrap();
     let chunks = &stored[payload.stored_range(&(0..len)).start as usize..];
     let mut stream = payload.decrypt(&(0..len), chunks).unwrap().to_vec();
-
-    // The table's checksum becomes padding, and the copies at the end become zeros.
-    let table_end = 8 + u32::from_le_bytes(stream[4..8].try_into().unwrap()) as usize;
-    stream[table_end] = 0x50;
-    let copy = stream.windows(8).rposition(|title| title == b"CAIRNFT1").unwrap();
-    stream[copy - 8..].fill(0);
+    remove_table_copies(&mut stream);
 
     let mut released = Vec::new();
     let file = NewAgeFile::new(&keys.newest.recipient(false)).unwrap();
     file.write(&mut released, |out| out.write_all(&stream)).unwrap();
     fs::write(pack, released).unwrap();
+}
+
+#[tokio::test]
+async fn released_compressed_pack_gains_a_checked_table() {
+    let site = Site::new();
+    let all = blocks(0..100, 20_000);
+    site.open_as("b", "compress=zstd").put_many(&all).await.unwrap();
+    let pack = site.packs().remove(0);
+    let mut stream = fs::read(&pack).unwrap();
+    let table_end = remove_table_copies(&mut stream);
+    fs::write(&pack, stream).unwrap();
+
+    let scrub = || async {
+        let backend = site.open_as("b", "compress=zstd");
+        backend.second_copies().unwrap().scrub_packs("").await.unwrap().repaired
+    };
+    assert_eq!(scrub().await, 0);
+    for at in (0..table_end).step_by(7) {
+        flip(&pack, at);
+        assert_has(&*site.open_as("b", ""), &all).await;
+        flip(&pack, at);
+    }
+
+    // The stored length of the second frame of blocks.
+    flip(&pack, 16 + 2 * 12);
+    assert_eq!(scrub().await, 1);
+    assert_has(&*site.open_as("b", ""), &all).await;
 }
 
 #[tokio::test]

@@ -101,3 +101,26 @@ fn fsync_does_not_wait_for_the_refill() {
     site.volume.cairn(&["backend", "set", "s3", "bandwidth="]).ok();
     assert!(fs::read(site.volume.mount().path("database")).unwrap() == data);
 }
+
+#[test]
+fn damaged_pack_is_not_downloaded_for_each_file() {
+    const FILES: usize = 200;
+    let world = World::mountable();
+    let site = Site::start(&world, "&encrypt=1");
+    site.volume.cairn(&["policy", "set", "min=2,target=2,wait_on=fsync"]).ok();
+    let mount = site.mount();
+    (0..FILES).for_each(|n| fs::write(mount.path(&n.to_string()), small_file(n)).unwrap());
+    site.sync();
+    mount.umount().ok();
+    site.damage_largest_pack(&world);
+
+    let recovered = world.folder("recovered");
+    let traffic = site.proxy.measure(|| {
+        let words = ["recover", "--from", &site.url, "--identity", IDENTITY, "--full"];
+        recovered.cairn(&words).fails(6, &["no reachable intact copy"]);
+    });
+    // Each lost file is also requested alone, with readahead. A pack for each file would be 200 times.
+    assert!(traffic.down < 25 * FILES * 20_000);
+    let lost = fs::read_to_string(recovered.dir.join("lost-files.txt")).unwrap();
+    assert!((1..=20).contains(&lost.lines().count()), "{lost}");
+}

@@ -57,6 +57,18 @@ impl<'w> Site<'w> {
         parse(parse(signed)["head"].as_str().unwrap())
     }
 
+    /// Flips a bit in the middle of the largest pack.
+    pub fn damage_largest_pack(&self, world: &World) {
+        let packs = fs::read_dir(self.server.download("p/packs")).unwrap();
+        let pack = packs.map(Result::unwrap).max_by_key(|pack| pack.metadata().unwrap().len());
+        let pack = pack.unwrap();
+        let mut bytes = fs::read(pack.path()).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        fs::write(world.make_dir("damaged").join(pack.file_name()), bytes).unwrap();
+        self.server.upload(&world.path("damaged"), "p/packs");
+    }
+
     fn remount_empty(&self, mount: Mount<'_>) -> Mount<'w> {
         mount.umount().ok();
         self.recover();

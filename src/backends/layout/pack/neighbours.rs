@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use super::backend::{PackBackend, local};
+use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::label::Row;
 use super::name::is_encoded;
-use super::store::PackReader;
 use crate::backends::error::BackendError;
 use crate::types::{Block, Cid};
 
@@ -50,8 +50,13 @@ impl PackBackend {
         for run in window(&rows, at.offset).chunk_by(is_adjacent) {
             let start = run[0].offset;
             let end = run.iter().map(|row| range_of(row).end).max().unwrap_or(start);
-            let end = if is_encoded(pack) { end } else { end.min(len) };
-            let Some(bytes) = self.read_content(pack, start..end).await? else { break };
+            // If damage failed the whole run, the caller would request it again for each of its blocks.
+            let bytes = if is_encoded(pack) {
+                self.encoded(pack, len).read_intact(start..end).await?
+            } else {
+                read_around_damage(&*self.pack_store, pack, start..end.min(len)).await?
+            };
+            let Some(bytes) = bytes else { break };
             blocks.extend(run.iter().filter_map(|row| form.block(&bytes, start, row)));
         }
         Ok(blocks)

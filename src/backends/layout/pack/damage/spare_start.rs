@@ -1,13 +1,14 @@
-//! Gives the encrypted packs of earlier releases a second copy of their header.
+//! Gives the encoded packs of earlier releases a second copy of their header and frame table.
 //!
 //! Such a pack cannot be opened from its end, and rewriting all of them would upload the backend again.
-//! So one with many blocks gets a *spare start*: another object with its first stored bytes.
+//! So one with many blocks gets a *spare start*: another object with its first stored bytes. Without
+//! encryption, these are the table alone, and a checksum follows them.
 
 use bytes::Bytes;
 
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::layout::pack::backend::PackBackend;
-use crate::backends::layout::pack::name::{key_of, spare_name};
+use crate::backends::layout::pack::name::{is_encoded, spare_name};
 
 /// A pack with no more blocks than this gets none. Few files depend on it.
 const FEW_BLOCKS: usize = 20;
@@ -17,7 +18,7 @@ impl PackBackend {
     pub(in crate::backends::layout::pack) fn spare_of(&self, pack: &str) -> Option<String> {
         // The index has no rows for a pack that it could not read, or that was retired before.
         let has_few_blocks = (1..=FEW_BLOCKS).contains(&self.index.rows(pack));
-        (key_of(pack).is_some() && !has_few_blocks).then(|| spare_name(pack))
+        (is_encoded(pack) && !has_few_blocks).then(|| spare_name(pack))
     }
 
     /// Stores the verified `start` of a pack, unless its spare is intact or there is no room.

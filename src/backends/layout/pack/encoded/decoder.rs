@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::age_payload::{CHUNK, Identity, PREFIX_BYTES, Payload, STORED_CHUNK};
 use super::encoding::Encoding;
-use super::frames::{Frame, Table};
+use super::frames::{Frame, Table, with_checksum};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::car;
 use crate::backends::layout::pack::damage::salvage::read_around_damage;
@@ -59,6 +59,13 @@ impl OpenPack {
         Ok(Self { frames, has_copy, payload, len })
     }
 
+    /// Returns whether a release stored the table with neither a checksum nor encryption, although
+    /// several frames of blocks depend on it.
+    fn has_unchecked_table(&self) -> bool {
+        // The label and the index have a frame each.
+        self.payload.is_none() && !self.has_copy && self.frames.len() > 3
+    }
+
     /// Returns the numbers of the frames that overlap a range of the CAR.
     fn covering(&self, range: &Range<u64>) -> Range<usize> {
         let first = self.frames.partition_point(|frame| frame.content.end <= range.start);
@@ -100,16 +107,25 @@ impl OpenPack {
         })
     }
 
-    /// Decodes a whole pack. Damaged frames become zeros, which match no block's hash.
-    fn salvage(&self, backend: Uuid, stored: &[u8]) -> (Bytes, Label) {
-        let mut content = Vec::with_capacity(len_of(&self.spans(&(0..self.frames.len())).0));
-        for (number, frame) in self.frames.iter().enumerate() {
+    /// Decodes frames one by one from the bytes at the offset `start`. Damaged ones become zeros, which
+    /// match no block's hash.
+    fn decode_intact(&self, numbers: Range<usize>, stored: &[u8], start: u64) -> Vec<u8> {
+        let mut content = Vec::with_capacity(len_of(&self.spans(&numbers).0));
+        for number in numbers {
             let one = number..number + 1;
-            match self.decode(&one, part(stored, &self.stored_range(&one))) {
+            let range = self.stored_range(&one);
+            let range = range.start.saturating_sub(start)..range.end.saturating_sub(start);
+            match self.decode(&one, part(stored, &range)) {
                 Ok(decoded) => content.extend_from_slice(&decoded),
-                Err(_) => content.resize(frame.content.end as usize, 0),
+                Err(_) => content.resize(content.len() + len_of(&self.frames[number].content), 0),
             }
         }
+        content
+    }
+
+    /// Decodes what is intact of a whole pack.
+    fn salvage(&self, backend: Uuid, stored: &[u8]) -> (Bytes, Label) {
+        let content = self.decode_intact(0..self.frames.len(), stored, 0);
         if let Ok(Read::Whole(label)) = car::read_label(&content) {
             return (content.into(), label);
         }
@@ -219,18 +235,28 @@ impl EncodedPack<'_> {
         self.open_from_start(&spare.unwrap_or_default()).await
     }
 
+    /// Returns `None` unless the pack has an intact spare start.
+    async fn intact_spare(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
+        match self.open_from_spare().await {
+            Ok(pack) => Ok(Some(pack).filter(|pack| pack.payload.is_some() || pack.has_copy)),
+            Err(error) if error.kind == ErrorKind::Corrupt => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Opens the pack from its `prefix`, or from a copy if that is damaged.
     async fn open(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
         let damage = match self.open_from_start(prefix).await {
+            Ok(pack) if pack.has_unchecked_table() => {
+                return Ok(self.intact_spare().await?.unwrap_or(pack));
+            }
             Err(error) if error.kind == ErrorKind::Corrupt => error,
             opened => return opened,
         };
-        let from_copy = match self.open_from_end().await {
-            Err(error) if error.kind == ErrorKind::Corrupt => self.open_from_spare().await,
-            opened => opened,
-        };
-        match from_copy {
-            Err(error) if error.kind == ErrorKind::Corrupt => Err(damage),
+        match self.open_from_end().await {
+            Err(error) if error.kind == ErrorKind::Corrupt => {
+                self.intact_spare().await?.ok_or(damage)
+            }
             opened => opened,
         }
     }
@@ -264,6 +290,23 @@ impl EncodedPack<'_> {
         let Some(stored) = self.fetch(pack.stored_range(&numbers)).await? else { return Ok(None) };
         let base = pack.spans(&numbers).0.start;
         let content = self.run(move || pack.decode(&numbers, &stored)).await?;
+        Ok(Some(content.slice_ref(part(&content, &(range.start - base..range.end - base)))))
+    }
+
+    /// Like [`Self::read`], with zeros in place of damaged frames.
+    pub async fn read_intact(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        let Some(pack) = self.cached().await? else { return Ok(None) };
+        let numbers = pack.covering(&range);
+        let stored_range = pack.stored_range(&numbers);
+        let start = stored_range.start;
+        let Some(stored) = self.fetch_readable(stored_range).await? else { return Ok(None) };
+
+        let base = pack.spans(&numbers).0.start;
+        let decode = move || {
+            let whole = pack.decode(&numbers, &stored);
+            Ok(whole.unwrap_or_else(|_| pack.decode_intact(numbers, &stored, start).into()))
+        };
+        let content = self.run(decode).await?;
         Ok(Some(content.slice_ref(part(&content, &(range.start - base..range.end - base)))))
     }
 
@@ -304,8 +347,15 @@ impl EncodedPack<'_> {
             self.open_from_end().await?;
         }
         let first_chunk = pack.payload.as_ref().map(|payload| payload.stored_range(&(0..CHUNK)));
-        self.stored_label(pack, &prefix).await?;
+        self.stored_label(Arc::clone(&pack), &prefix).await?;
 
+        if pack.has_unchecked_table() {
+            if self.intact_spare().await?.is_some_and(|spare| spare.frames != pack.frames) {
+                return Err(self.corrupt("its frame table differs from the spare one"));
+            }
+            let table = part(&prefix, &(0..pack.frames[0].stream.start));
+            return Ok(Some(with_checksum(table).into()));
+        }
         let first_chunk = first_chunk.filter(|_| !has_copy && self.len > SUFFIX_BYTES);
         Ok(first_chunk.map(|chunk| prefix.slice_ref(part(&prefix, &(0..chunk.end)))))
     }

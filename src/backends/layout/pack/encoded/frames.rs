@@ -40,7 +40,7 @@ const SAMPLES: usize = 64;
 const SAMPLE_BYTES: usize = 512;
 
 /// One frame: where it is in the zstd stream, and which part of the CAR it holds.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
     pub stream: Range<u64>,
     pub content: Range<u64>,
@@ -137,6 +137,11 @@ fn checksum_frame(table: &[u8]) -> Vec<u8> {
     let checksum = xxh3_64(table).to_le_bytes();
     let len = checksum.len() as u32;
     [&CHECKSUM_MAGIC.to_le_bytes()[..], &len.to_le_bytes(), &checksum].concat()
+}
+
+/// Returns a table that has no checksum, followed by one.
+pub(super) fn with_checksum(table: &[u8]) -> Vec<u8> {
+    [table, &checksum_frame(table)].concat()
 }
 
 /// Groups the rows of a pack into frames.
