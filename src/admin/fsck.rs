@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::ops::ControlFlow;
 
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::content::{Profile, import_file};
@@ -105,6 +106,7 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     let mut report = Report::default();
     let _hold = volume.store.hold();
     volume.vfs.commit_all().map_err(failed)?;
+    read_all_rows(volume).map_err(failed)?;
     let problems =
         volume.namespace.check(repair, &mut |problem| report.add(format!("metadata: {problem}")));
     let problems = problems.map_err(failed)?;
@@ -133,6 +135,15 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
         details: report.listed,
         reclaimable_bytes,
         rebuilt: None,
+    })
+}
+
+/// Makes the engine notice damage in the rows that no other check reads.
+fn read_all_rows(volume: &Volume) -> Result<(), MetadataError> {
+    let rows = volume.namespace.engine().snapshot()?;
+    // A scan stays within one table, which the first byte of a key selects.
+    (0..u8::MAX).try_for_each(|table| {
+        rows.scan(&[table], &[table + 1], &mut |_, _| ControlFlow::Continue(()))
     })
 }
 

@@ -26,7 +26,7 @@ use super::{rebuild, settings};
 use crate::backends::journal::vote::Term;
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::content::Profile;
-use crate::metadata::{EventLog, History, PathFinder};
+use crate::metadata::{EmbeddedEngine, EventLog, History, PathFinder};
 use crate::replication::{BackendCollector, Events, Evictor, Registry, WholePoints};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::space_reserve;
@@ -55,6 +55,12 @@ impl Volume {
         let shutdown = Shutdown::default();
         Self::build(dir, mode, start, shutdown.clone()).map_err(|mut failure| {
             shutdown.trigger();
+            if failure.code == ErrorCode::Failed
+                && EmbeddedEngine::has_met_damage(&dir.join("meta"))
+            {
+                failure.code = ErrorCode::Damaged;
+            }
+
             let is_full = space_reserve(&dir.join("store")).is_disk_full();
             if failure.code == ErrorCode::Failed && is_full && !mode.read_only {
                 failure = failure.with_hint(

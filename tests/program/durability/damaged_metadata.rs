@@ -71,3 +71,26 @@ fn repair_goes_past_a_damaged_checkpoint() {
         volume.mount().assert_files(&[0, 1, 2]);
     }
 }
+
+#[test]
+fn fsck_reports_all_damage_that_a_repair_would_find() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
+    let mount = volume.mount();
+    (0..1500).for_each(|n| fs::write(mount.path(&format!("f{n}")), format!("{n:200}")).unwrap());
+    mount.umount().ok();
+    let tables = files(&volume.dir.join("meta/keyspaces/1/tables"));
+    let table = tables.iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let intact = fs::read(table).unwrap();
+
+    // The end of a table has its filter and index, which a scan does not need.
+    for percent in (5..=80).step_by(5) {
+        let damaged = world.folder(&format!("damaged-{percent}"));
+        world.run_ok("cp", &["-a", &volume.text(), &damaged.text()]);
+        let mut bytes = intact.clone();
+        bytes[intact.len() * percent / 100] ^= 1;
+        fs::write(damaged.dir.join(table.strip_prefix(&volume.dir).unwrap()), bytes).unwrap();
+
+        damaged.cairn(&["fsck"]).fails(6, &["--repair"]);
+    }
+}

@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 
 use crate::runtime::if_exists;
 
+pub(super) const FILE: &str = "damage.txt";
+
 pub(super) struct DamageNote {
     path: PathBuf,
     text: Mutex<Option<String>>,
@@ -14,7 +16,7 @@ pub(super) struct DamageNote {
 
 impl DamageNote {
     pub fn load(dir: &Path) -> io::Result<Self> {
-        let path = dir.join("damage.txt");
+        let path = dir.join(FILE);
         let stored = if_exists(fs::read(&path))?;
         let text = stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Ok(Self { path, text: Mutex::new(text) })

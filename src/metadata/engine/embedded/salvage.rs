@@ -1,6 +1,7 @@
 //! Finds damage in the tables, and copies what it has not reached.
 
 use std::ops::ControlFlow;
+use std::path::Path;
 
 use super::EmbeddedEngine;
 use super::errors::io_error;
@@ -13,6 +14,11 @@ use crate::metadata::error::{MetadataError, Result};
 const BATCH_BYTES: usize = 4 << 20;
 
 impl EmbeddedEngine {
+    /// Returns whether a read has met damage in the closed engine in `dir`.
+    pub(crate) fn has_met_damage(dir: &Path) -> bool {
+        dir.join(super::damage_note::FILE).exists()
+    }
+
     /// Visits the rows of the block index, or all others.
     fn scan_part(&self, is_block_index: bool, visit: &mut Visit<'_>) -> Result<()> {
         let view = self.view();
