@@ -217,8 +217,8 @@ pub(super) fn umount(
         Ok(false) if volume.replicator.awaits_only_disks() && !is_late => {}
         Ok(false) => {
             let text = format!(
-                "{} still waiting for copies: {}.{}\nhint: everything is durable locally; use \
-                 --force to unmount anyway, and the next mount resumes replication",
+                "{} still waiting for copies: {}.{}\nhint: --force unmounts anyway; it \
+                 discards nothing, and the next mount resumes replication",
                 counted(pending.contents, "file is", "files are"),
                 reasons(&pending.backends, &pending.why),
                 pending.files_suffix(),
