@@ -4,52 +4,54 @@ usage: decrypt_backend.py BACKEND OUTPUT [--identity FILE]
 
 OUTPUT becomes a plain directory backend, which read_backend.py reads. Without an identity file,
 `age` asks for the passphrase. The format is in src/docs/reference/encryption-format.md.
+It needs the folder `rescue` beside it. It goes on past damage, names it, and then exits with 6.
 """
 
 import argparse
 import base64
+import hashlib
 import hmac
 import json
-import shutil
+import re
 import struct
-import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+# The scripts may be among a package's documentation.
+sys.dont_write_bytecode = True
+
+from rescue import encoded
+from rescue.car import read_around_damage, search_sections, walk_sections
+from rescue.cids import Cid, parse_cid
+from rescue.report import Report
+
 Json = dict[str, Any]
 
-
-def warn(text: str) -> None:
-    print(text, file=sys.stderr)
-
-
-def run(words: list[str], data: bytes) -> bytes | None:
-    done = subprocess.run(words, input=data, capture_output=True, check=False)
-    return None if done.returncode else done.stdout
+report = Report()
 
 
 def decrypt(data: bytes, identity: str) -> bytes | None:
-    with tempfile.NamedTemporaryFile("w") as file:
-        file.write(identity)
-        file.flush()
-        return run(["age", "--decrypt", "--identity", file.name], data)
+    plaintext, is_complete = encoded.decrypt(data, identity)
+    return plaintext if is_complete else None
 
 
-def decode(data: bytes, epoch: Json | None) -> bytes | None:
-    """Returns the content of a pack or a journal envelope, or None if it is damaged."""
-    frames = decrypt(data, epoch["classic"]) or decrypt(data, epoch["post_quantum"]) if epoch else data
-    return run(["zstd", "--decompress"], frames) if frames else None
+def decode_envelope(file: bytes, epoch: Json) -> bytes | None:
+    """Returns the records in a journal envelope, or None if it is damaged."""
+    frame = decrypt(file, epoch["classic"]) or decrypt(file, epoch["post_quantum"])
+    return encoded.decompress(frame)[0] if frame else None
 
 
 def key_files(backend: Path) -> Iterator[Json]:
     for path in sorted(backend.glob("packs/keys-*.json")):
         try:
-            yield json.loads(json.loads(path.read_text().splitlines()[0])["body"])
-        except (ValueError, LookupError):
-            warn(f"{path.name} is damaged")
+            line, checksum = path.read_bytes().splitlines()
+            if hashlib.sha256(line).hexdigest().encode() != checksum:
+                raise ValueError("it fails its checksum")
+            yield json.loads(json.loads(line)["body"])
+        except (OSError, ValueError, LookupError):
+            report.warn(f"{path.name} is damaged")
 
 
 def unlock(files: list[Json], identity: str | None) -> tuple[list[Json], int]:
@@ -59,7 +61,7 @@ def unlock(files: list[Json], identity: str | None) -> tuple[list[Json], int]:
         for slot in slots:
             key = identity
             if key is None and slot["identity"]:
-                key = (run(["age", "--decrypt"], base64.b64decode(slot["identity"])) or b"").decode()
+                key = encoded.run(["age", "--decrypt"], base64.b64decode(slot["identity"]))[0].decode()
             if key and (keyring := decrypt(base64.b64decode(slot["keyring"]), key)):
                 return json.loads(keyring)["epochs"], file["oldest_epoch"]
     sys.exit("the passphrase or key opens no slot; post-quantum keys need age 1.3")
@@ -69,69 +71,87 @@ def mac(epoch: Json, purpose: str, data: bytes) -> bytes:
     return hmac.digest(epoch["secret"].encode(), purpose.encode() + b"\0" + data, "sha256")
 
 
-def varint(data: bytes, at: int) -> tuple[int, int]:
-    value = shift = 0
-    while data[at] >= 0x80:
-        value, shift, at = value | (data[at] & 0x7F) << shift, shift + 7, at + 1
-    return value | data[at] << shift, at + 1
+def decode_pack(path: Path, epochs: list[Json]) -> bytes:
+    """Returns as much of a pack's CAR as is intact."""
+    stem, key, *_ = path.name.split(".")
+    spare = path.with_name(f"start-{stem}")
+    spare_start = read_around_damage(spare) if spare.exists() else b""
+    data = read_around_damage(path)
+
+    is_decrypted = is_decompressed = True
+    if path.suffix == ".age":
+        identities = [epoch[kind] for epoch in epochs if epoch["id"] == key for kind in ("classic", "post_quantum")]
+        data, is_decrypted = encoded.decrypt_pack(data, spare_start, identities)
+    if path.suffix in (".age", ".zst"):
+        data, is_decompressed = encoded.decompress_pack(data, spare_start)
+    if not (is_decrypted and is_decompressed):
+        report.lose(f"{path.name} is damaged; {len(data)} bytes of it were read")
+    return data
 
 
-def cids_of(car: bytes) -> Iterator[bytes]:
-    """Yields the first 36 bytes of each section. A name's target has a CID of that length."""
-    at, size = struct.unpack_from("<QQ", car, 27)
-    end = at + size
-    while at < end:
-        length, at = varint(car, at)
-        yield car[at : at + 36]
-        at += length
-
-
-def copy_packs(backend: Path, output: Path, epochs: list[Json]) -> list[bytes]:
+def copy_packs(backend: Path, output: Path, epochs: list[Json]) -> list[Cid]:
     """Writes each pack as a CAR, and returns the CIDs of the blocks in them."""
-    cids: list[bytes] = []
+    cids: list[Cid] = []
     for path in sorted(backend.glob("packs/[0-9]*")):
-        stem, key, *_ = path.name.split(".")
-        car: bytes | None = path.read_bytes()
-        if car and path.suffix in (".age", ".zst"):
-            car = decode(car, next((epoch for epoch in epochs if epoch["id"] == key), None))
-        if not car:
-            warn(f"{path.name} is damaged")
-        elif path.suffix == ".parquet":
-            (output / "packs" / path.name).write_bytes(car)
-        else:
-            (output / "packs" / f"{stem}.car").write_bytes(car)
-            cids.extend(cids_of(car))
+        try:
+            data = decode_pack(path, epochs)
+        except OSError as error:
+            report.lose(f"{path.name} cannot be read: {error}")
+            continue
+
+        copy = output / "packs" / (path.name if path.suffix == ".parquet" else f"{path.name.split('.')[0]}.car")
+        copy.write_bytes(data)
+        if copy.suffix == ".car":
+            try:
+                sections = walk_sections(copy)
+            except ValueError:
+                sections = list(search_sections(copy))
+            cids.extend(section.cid for section in sections)
     return cids
 
 
-def target_of(name: str, value: str, cids: list[bytes], epochs: list[Json]) -> str | None:
+def copy_file(source: Path, output: Path) -> None:
+    try:
+        data = read_around_damage(source)
+    except OSError as error:
+        report.lose(f"{source.name} cannot be read: {error}")
+        return
+    output.parent.mkdir(parents=True, exist_ok=True)
+    output.write_bytes(data)
+
+
+def target_of(name: str, value: str, cids: list[Cid], epochs: list[Json]) -> Cid | None:
     """An encrypted value starts with an HMAC of the name and its target, which is a stored block."""
     try:
-        nonce = base64.b32decode(value[1:].upper() + "=" * (-(len(value) - 1) % 8))[4:16]
+        nonce = parse_cid(value).multihash.digest[:12]
     except ValueError:
         return None
-    found = (cid for epoch in epochs for cid in cids if mac(epoch, f"name {name}", cid)[:12] == nonce)
-    return next(("b" + base64.b32encode(cid).decode().rstrip("=").lower() for cid in found), None)
+    found = (cid for epoch in epochs for cid in cids if mac(epoch, f"name {name}", cid.encode())[:12] == nonce)
+    return next(found, None)
 
 
 def records_of(segment: bytes, epochs: list[Json], accepts_plaintext: bool) -> Iterator[bytes]:
+    """Goes on after damage. read_backend.py notices the gap, unless another backend fills it."""
+    starts = re.compile(b"CAIRNENC|CAIRNJNL" if accepts_plaintext else b"CAIRNENC")
     at = 0
-    while at + 56 <= len(segment):
-        if accepts_plaintext and segment.startswith(b"CAIRNJNL", at):
+    while (found := starts.search(segment, at)) and found.start() + 56 <= len(segment):
+        at = found.start()
+        if found[0] == b"CAIRNJNL":
             end = at + 56 + sum(struct.unpack_from("<3I", segment, at + 44))
-            yield segment[at:end]
-        elif segment.startswith(b"CAIRNENC", at):
+            is_intact = hashlib.sha256(segment[at + 40 : end]).digest() == segment[at + 8 : at + 40]
+            records = segment[at:end] if is_intact else None
+        else:
             key, tag, length = struct.unpack_from("<8s32sI", segment, at + 8)
             end = at + 52 + length
             file = segment[at + 52 : end]
             epoch = next((epoch for epoch in epochs if epoch["id"].encode() == key), None)
-            if not epoch or mac(epoch, "journal", file) != tag or not (records := decode(file, epoch)):
-                warn("the journal has a damaged record")
-                return
+            records = decode_envelope(file, epoch) if epoch and mac(epoch, "journal", file) == tag else None
+
+        if records:
             yield records
         else:
-            return
-        at = end
+            report.warn("the journal has an incomplete record")
+        at = end if records else at + 1
 
 
 def main() -> None:
@@ -142,28 +162,38 @@ def main() -> None:
     options = parser.parse_args()
     backend, output = options.backend, options.output
     files = list(key_files(backend))
+    if not files and any(backend.glob("packs/*.age")):
+        sys.exit(f"{backend} has no intact key file; copy packs/keys-1.json from another backend of the volume")
     identity = options.identity.read_text() if options.identity else None
     epochs, oldest = unlock(files, identity) if files else ([], 0)
     output.mkdir(mode=0o700)
     for folder in ("packs", "journal"):
         (output / folder).mkdir()
-    shutil.copy(backend / "cairn-backend.json", output)
-    if (backend / "blocks").is_dir():
-        shutil.copytree(backend / "blocks", output / "blocks")
+    for path in [*backend.glob("cairn-backend*.json"), *backend.glob("blocks/*/*")]:
+        copy_file(path, output / path.relative_to(backend))
+
     # New blocks first: the manifests that are kept are recent.
     cids = copy_packs(backend, output, epochs)[::-1]
-    cids += [base64.b32decode(path.name[1:].upper() + "=" * 6) for path in backend.glob("blocks/*/bafkrei*")]
+    cids += [parse_cid(path.name) for path in backend.glob("blocks/*/bafkrei*")]
     accepted = [epoch for epoch in reversed(epochs) if epoch["number"] >= oldest]
     for path in backend.glob("names/volumes/*/manifest-*"):
-        name, value = path.relative_to(backend / "names"), path.read_text(errors="replace").strip()
+        copy = output / path.relative_to(backend)
+        copy_file(path, copy)
+        value = copy.read_text(errors="replace").strip() if copy.exists() else ""
         is_plain = oldest == 0 and len(value) < 64
-        if target := value if is_plain else target_of(str(name), value, cids, accepted):
-            (output / "names" / name.parent).mkdir(parents=True, exist_ok=True)
-            (output / "names" / name).write_text(target + "\n")
-        else:
-            warn(f"{name} is damaged, or its manifest is missing")
+        target = value if is_plain else target_of(str(path.relative_to(backend / "names")), value, cids, accepted)
+        if not target:
+            report.warn(f"{path.name} is damaged, or its manifest is missing")
+        # An empty name tells read_backend.py that a checkpoint is lost.
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text(f"{target or ''}\n")
+
     for path in backend.glob("journal/*"):
-        (output / "journal" / path.name).write_bytes(b"".join(records_of(path.read_bytes(), accepted, oldest == 0)))
+        copy = output / path.relative_to(backend)
+        copy_file(path, copy)
+        if copy.exists():
+            copy.write_bytes(b"".join(records_of(copy.read_bytes(), accepted, oldest == 0)))
+    sys.exit(report.exit_code())
 
 
 if __name__ == "__main__":

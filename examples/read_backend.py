@@ -1,16 +1,16 @@
-"""Reads a volume from a directory backend, or one of archives, without Cairn.
+"""Reads a volume from directory backends, or ones of archives, without Cairn.
 
-usage: read_backend.py BACKEND [--volume UUID] [--into DIRECTORY]
+usage: read_backend.py BACKEND... [--volume UUID] [--at NAME | --whole | --history] [--into DIRECTORY]
 
 Prints a line for each path (kind, mode, size, CID or target, path), or makes
 the tree below DIRECTORY: files, directories, links, modes and times, and user
 attributes; owners when run as root. Written from src/docs/reference/formats.md and
-journal-format.md alone; needs pyarrow for Parquet.
+journal-format.md alone; needs pyarrow for Parquet, and the folder `rescue` beside it.
+It goes on past errors, names what is missing, and then exits with 6.
 """
 
 import argparse
 import base64
-import functools
 import hashlib
 import itertools
 import json
@@ -23,190 +23,79 @@ import sys
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+# The scripts may be among a package's documentation.
+sys.dont_write_bytecode = True
+
+from rescue.backends import Backends
+from rescue.car import read_around_damage
+from rescue.cids import parse_cid
+from rescue.contents import Contents
+from rescue.history import ROOT, History, point_name, time_of
+from rescue.report import Damaged, Report
+
 KEYS = {
     "inodes": ("ino",),
     "dentries": ("parent", "name"),
     "xattrs": ("ino", "name"),
-    "contents": ("cid",),
-    "copies": ("cid", "backend"),
-    "events": ("number",),
 }
+# The `former` of a file that has no earlier content to fall back on.
+NO_BYTES = "bafkqaaa"
+TYPES = {"fifo": stat.S_IFIFO, "socket": stat.S_IFSOCK, "char_device": stat.S_IFCHR, "block_device": stat.S_IFBLK}
+
+report = Report()
 
 
-class Damaged(Exception):
-    """Something is missing or wrong: an older manifest may be whole."""
+def table_of(place: Backends, file: dict) -> list:
+    data = place.read(parse_cid(file["cid"]))
+    if len(data) != file["bytes"]:
+        raise Damaged(f"{file['table']} has {len(data)} bytes, not {file['bytes']}")
+    # Read on this thread: an Arrow worker that releases `data` while Python exits aborts it.
+    table = pq.ParquetFile(pa.BufferReader(data), pre_buffer=False).read(use_threads=False)
+    if table.num_rows != file["rows"]:
+        raise Damaged(f"{file['table']} has {table.num_rows} rows, not {file['rows']}")
+    return table.to_pylist()
 
 
-def varint(data, at):
-    value = shift = 0
-    while True:
-        byte = data[at]
-        value |= (byte & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-        if byte < 0x80:
-            return value, at
-
-
-def fields(data):
-    """The fields of a protobuf message."""
-    at = 0
-    while at < len(data):
-        tag, at = varint(data, at)
-        if tag & 7 == 0:
-            value, at = varint(data, at)
-        else:
-            length, at = varint(data, at)
-            value, at = data[at : at + length], at + length
-        yield tag >> 3, value
-
-
-def text_of(cid):
-    """A binary CIDv1 as text."""
-    return "b" + base64.b32encode(cid).decode().rstrip("=").lower()
-
-
-def blocks_of(archive):
-    """Where each block is in a CARv2. All that is reached from a name lives: what a
-    head says is dead is not looked at."""
-    data = archive.read_bytes()
-    at = int.from_bytes(data[27:35], "little")
-    end = at + int.from_bytes(data[35:43], "little")
-    length, at = varint(data, at)
-    at += length
-    while at < end:
-        length, start = varint(data, at)
-        at = start + length
-        # CIDv1 with SHA-256, or CIDv0.
-        size = 36 if data[start] == 1 else 34
-        yield text_of(data[start : start + size]), (archive, start + size, length - size)
-
-
-def rows_of(archive):
-    """Which block is in which row of a Parquet archive, the same."""
-    cids = pq.read_table(archive, columns=["cid"])["cid"].to_pylist()
-    for row, cid in enumerate(cids):
-        yield cid, (archive, row, None)
-
-
-@functools.lru_cache(maxsize=4)
-def bytes_of(archive):
-    """The blocks of a Parquet archive, some megabytes, in their order."""
-    return pq.read_table(archive, columns=["bytes"])["bytes"].combine_chunks()
-
-
-class Place:
-    def __init__(self, path):
-        self.path = pathlib.Path(path)
-        marker = json.loads((self.path / "cairn-backend.json").read_text())
-        if marker["format"] > 1:
-            sys.exit(f"{path} has a newer format than this program knows")
-        if any(self.path.glob("packs/*.car.zst*")):
-            sys.exit(f"{path} is encrypted or compressed; run decrypt_backend.py on it first")
-        # CID to archive, offset and length; in Parquet a row.
-        self.packed = {}
-        for archive in sorted(self.path.glob("packs/*-*.*")):
-            if archive.suffix == ".car":
-                self.packed.update(blocks_of(archive))
-            elif archive.suffix == ".parquet":
-                try:
-                    self.packed.update(rows_of(archive))
-                except (OSError, pa.ArrowException) as error:
-                    # Cairn finds its blocks by their pages, and brings them elsewhere.
-                    print(f"passed over: {archive.name}: {error}", file=sys.stderr)
-
-    def manifests(self, volume):
-        """Names of manifests, newest first."""
-        volumes = self.path / "names/volumes"
-        found = sorted(volumes.iterdir()) if volumes.is_dir() else []
-        if volume:
-            found = [folder for folder in found if folder.name == volume]
-        if len(found) != 1:
-            sys.exit(f"choose one with --volume: {[folder.name for folder in found]}")
-        return sorted(found[0].glob("manifest-*"), reverse=True)
-
-    def block(self, cid):
-        path = self.path / "blocks" / cid[-3:-1].lower() / cid
-        try:
-            if cid in self.packed:
-                archive, offset, length = self.packed[cid]
-                if length is None:
-                    data = bytes_of(archive)[offset].as_py()
-                else:
-                    with open(archive, "rb") as file:
-                        file.seek(offset)
-                        data = file.read(length)
-            else:
-                data = path.read_bytes()
-        except (OSError, pa.ArrowException) as error:
-            raise Damaged(f"block {cid}: {error}") from error
-        padded = cid[1:].upper() + "=" * (-(len(cid) - 1) % 8)
-        # CIDv1: version, codec, hash function, length of the hash, hash.
-        if not cid.startswith("b") or base64.b32decode(padded)[4:] != hashlib.sha256(data).digest():
-            raise Damaged(f"block {cid} does not match its hash")
-        return data
-
-    def has(self, cid: str) -> bool:
-        return cid in self.packed or (self.path / "blocks" / cid[-3:-1].lower() / cid).exists()
-
-    def leaves(self, cid):
-        """The bytes of a UnixFS file, leaf by leaf."""
-        data = self.block(cid)
-        if cid.startswith("bafkrei"):
-            yield data
-            return
-        inline = b""
-        links = []
-        for number, value in fields(data):
-            if number == 1:
-                inline = dict(fields(value)).get(2, b"")
-            elif number == 2:
-                links.append(text_of(dict(fields(value))[1]))
-        if inline:
-            yield inline
-        for link in links:
-            yield from self.leaves(link)
-
-    def table(self, file):
-        data = b"".join(self.leaves(file["cid"]))
-        if len(data) != file["bytes"]:
-            raise Damaged(f"{file['table']} has {len(data)} bytes, not {file['bytes']}")
-        # Read on this thread: an Arrow worker that releases `data` while Python exits aborts it.
-        table = pq.ParquetFile(pa.BufferReader(data), pre_buffer=False).read(use_threads=False)
-        if table.num_rows != file["rows"]:
-            raise Damaged(f"{file['table']} has {table.num_rows} rows, not {file['rows']}")
-        return table.to_pylist()
-
-
-def records_of(place: Place, volume: str) -> dict:
+def records_of(place: Backends, volume: str) -> dict:
     """The intact journal records by stream and sequence: header, rows and data."""
     records = {}
-    for path in place.path.glob(f"journal/{volume}.*"):
-        segment, at = path.read_bytes(), 0
-        while segment.startswith(b"CAIRNJNL", at) and at + 56 <= len(segment):
+    for path in place.glob(f"journal/{volume}.*"):
+        try:
+            segment = read_around_damage(path)
+        except OSError as error:
+            report.warn(f"{path} cannot be read: {error}")
+            continue
+        at = 0
+        is_damaged = False
+        while 0 <= (start := segment.find(b"CAIRNJNL", at)) <= len(segment) - 56:
+            is_damaged |= start != at
+            at = start
             version, *lengths = struct.unpack_from("<4I", segment, at + 40)
             rows_at = at + 56 + lengths[0]
             data_at = rows_at + lengths[1]
             end = data_at + lengths[2]
             if hashlib.sha256(segment[at + 40 : end]).digest() != segment[at + 8 : at + 40]:
-                break
+                # Another backend may have this record, and the later ones then apply.
+                at += 1
+                continue
             if version > 1:
                 sys.exit(f"{path} has a newer format than this program knows")
             header = json.loads(segment[at + 56 : rows_at])
             records[header["stream"], header["sequence"]] = header, segment[rows_at:data_at], segment[data_at:end]
             at = end
-        if segment != b"fenced\n" and segment[at:].strip(b"\0"):
-            print(f"{path.name}: the record at byte {at} is incomplete", file=sys.stderr)
+        if is_damaged or segment != b"fenced\n" and segment[at:].strip(b"\0"):
+            report.warn(f"{path.name} has an incomplete record")
     return records
 
 
-def journal_of(place: Place, manifest: dict) -> tuple[list, dict]:
+def journal_of(place: Backends, manifest: dict) -> tuple[list, dict]:
     """The row changes after a manifest, and the patches of each chain."""
     own = manifest["writer"][:14] + "8" + manifest["writer"][15:]
     versions, changes, chains = dict(manifest["versions"]), [], {}
     for (stream, sequence), (header, rows, data) in sorted(records_of(place, manifest["volume"]).items()):
         if stream == own and sequence > versions.get(own, 0):
             if header["previous"] != versions.get(own, 0) or header["anchor"] > manifest["sequence"]:
-                print(f"journal record {sequence} follows a gap and is skipped", file=sys.stderr)
+                report.lose(f"journal record {sequence} follows a gap and is skipped")
                 continue
             versions[own] = sequence
             for change in map(json.loads, rows.splitlines()):
@@ -226,7 +115,7 @@ def journal_of(place: Place, manifest: dict) -> tuple[list, dict]:
     return changes, chains
 
 
-def attach_patches(place: Place, state: dict, chains: dict) -> None:
+def attach_patches(place: Backends, state: dict, chains: dict) -> None:
     """Gives each inode whose newest bytes are in the journal its base and its patches."""
     for (owner, name), row in state["xattrs"].items():
         if owner != 0 or not name.startswith(b"j"):
@@ -234,13 +123,15 @@ def attach_patches(place: Place, state: dict, chains: dict) -> None:
         chain, inode = json.loads(row["value"]), state["inodes"].get((int.from_bytes(name[1:], "big"),))
         if inode is None:
             continue
+        # Restore points share the row, and do not have the patches.
+        inode = state["inodes"][inode["ino"],] = dict(inode)
         if chain["version"] == inode["version"]:
             inode.update(mtime_s=chain["mtime"]["seconds"], mtime_ns=chain["mtime"]["nanoseconds"])
-        elif not inode["content"] or place.has(inode["content"]):
+        elif not inode["content"] or place.has_file(parse_cid(inode["content"])):
             continue
         patches = chains.get(chain["id"], [])
         if len(patches) < chain["patches"]:
-            print(f"inode {inode['ino']} lacks its latest changes", file=sys.stderr)
+            inode["is_outdated"] = True
         if patches:
             inode.update(content=chain["base"], patches=patches, size=patches[-1]["size"])
 
@@ -253,37 +144,35 @@ def state_of(place, manifest):
         return tuple(row[column] for column in KEYS[table])
 
     for file in manifest["base"]["files"]:
-        for row in place.table(file):
+        for row in table_of(place, file) if file["table"] in KEYS else ():
             state[file["table"]][key(file["table"], row)] = row
     tail, chains = journal_of(place, manifest)
-    for changes in itertools.chain(map(place.table, manifest["deltas"]), [tail]):
+    for changes in itertools.chain((table_of(place, file) for file in manifest["deltas"]), [tail]):
         for change in changes:
             table = change["table"]
             row = change[table]
-            if table == "contents":
-                # The copies that follow are all there are.
-                for old in [k for k in state["copies"] if k[0] == row["cid"]]:
-                    del state["copies"][old]
+            if table not in KEYS:
+                continue
             if change["op"] == "put":
                 state[table][key(table, row)] = row
             else:
                 state[table].pop(key(table, row), None)
-    attach_patches(place, state, chains)
-    return state
+    return state, chains
 
 
-def tree_of(state):
+def tree_of(state, root=ROOT):
     """Paths and their inodes, parents before children."""
     entries = {}
     for (parent, name), row in sorted(state["dentries"].items()):
         entries.setdefault(parent, []).append((name, row["ino"]))
     paths = []
-    stack = [(b"", 1)]
+    stack = [(b"", root)]
     while stack:
         path, ino = stack.pop()
         inode = state["inodes"].get((ino,))
         if inode is None:
-            raise Damaged(f"{path!r} names inode {ino}, which has no row")
+            report.lose_path(path, f"inode {ino} has no row")
+            continue
         paths.append((path, inode))
         if inode["kind"] == "directory":
             stack += [(path + b"/" + name, child) for name, child in entries.get(ino, [])]
@@ -296,80 +185,156 @@ def remove_acls(directory):
         os.removexattr(directory, name)
 
 
-def make(place, state, paths, into):
+def write_file(contents: Contents, path: bytes, inode: dict, at: bytes) -> None:
+    """Falls back on the previous version. Leaves no file if that cannot be read either."""
+    with open(at, "x+b") as out:
+        try:
+            try:
+                contents.write(inode, out)
+            except Damaged as error:
+                if inode.get("former") in (None, NO_BYTES):
+                    raise
+                out.seek(0)
+                out.truncate()
+                contents.write_blocks(parse_cid(inode["former"]), out)
+                report.lose_path(path, f"rolled back to its previous version, because {error}")
+            out.flush()
+        except BaseException:
+            os.unlink(at)
+            raise
+    if inode.get("is_outdated"):
+        report.lose_path(path, "the journal lacks its latest changes")
+
+
+def create(contents: Contents, path: bytes, inode: dict, at: bytes) -> None:
+    kind = inode["kind"]
+    if kind == "directory":
+        # On a disk that ignores case, a link with a similar name would lead out of the tree.
+        if path and os.path.islink(at):
+            raise Damaged("a link has its name")
+        os.makedirs(at, mode=0o700, exist_ok=True)
+        remove_acls(at)
+    elif kind == "symlink":
+        os.symlink(inode["target"], at)
+    elif kind == "file":
+        write_file(contents, path, inode, at)
+    else:
+        os.mknod(at, TYPES[kind] | 0o600, inode["rdev"])
+
+
+def set_attributes(path: bytes, inode: dict, attributes: list, at: bytes) -> None:
+    mode = inode["mode"]
+    if os.geteuid() == 0:
+        os.chown(at, inode["uid"], inode["gid"], follow_symlinks=False)
+    for name, value in attributes:
+        try:
+            os.setxattr(at, name, value, follow_symlinks=False)
+        except OSError as error:
+            report.lose_path(path, f"cannot set {os.fsdecode(name)}: {error.strerror}")
+            # With an ACL, the group's bits are its mask.
+            if name == b"system.posix_acl_access":
+                mode &= ~0o077
+    if inode["kind"] != "symlink":
+        os.chmod(at, mode)
+    times = [inode[f"{t}_s"] * 10**9 + inode[f"{t}_ns"] for t in ("atime", "mtime")]
+    os.utime(at, ns=tuple(times), follow_symlinks=False)
+
+
+def make(contents, state, paths, into):
     made = {}
+    directories = set()
     # Everything is private until it gets its saved permissions.
     os.umask(0o077)
     top = os.fsencode(into)
     attributes = {}
     for (ino, name), row in state["xattrs"].items():
-        attributes.setdefault(ino, []).append((name, row["value"]))
+        if not name.startswith(b"system.cairn."):
+            attributes.setdefault(ino, []).append((name, row["value"]))
     for path, inode in paths:
-        at, kind, ino = top + path, inode["kind"], inode["ino"]
-        if ino in made:
-            os.link(made[ino], at, follow_symlinks=False)
+        at, ino = top + path, inode["ino"]
+        try:
+            if path and path.rpartition(b"/")[0] not in directories:
+                raise Damaged("its directory was not created")
+            if ino in made:
+                os.link(top + made[ino][0], at, follow_symlinks=False)
+                continue
+            create(contents, path, inode, at)
+        except (Damaged, OSError) as error:
+            report.lose_path(path, error)
             continue
-        if kind == "directory":
-            os.makedirs(at, mode=0o700, exist_ok=True)
-            remove_acls(at)
-        elif kind == "symlink":
-            os.symlink(inode["target"], at)
-        elif kind == "file":
-            with open(at, "xb") as out:
-                for leaf in place.leaves(inode["content"]) if inode["content"] else ():
-                    out.write(leaf)
-                for patch in inode.get("patches", ()):
-                    out.truncate(patch["keep"])
-                    out.truncate(patch["size"])
-                    for part in patch["ranges"]:
-                        out.seek(part["start"])
-                        out.write(part["data"])
-                    out.seek(0, os.SEEK_END)
-                if out.tell() != inode["size"]:
-                    raise Damaged(f"{path!r} has {out.tell()} bytes, not {inode['size']}")
-        elif kind == "fifo":
-            os.mkfifo(at)
-        else:
-            print(f"passed over: {kind} {path!r}", file=sys.stderr)
-            continue
-        if kind != "directory":
-            made[ino] = at
+        made[ino] = path, inode
+        if inode["kind"] == "directory":
+            directories.add(path)
     # Children before parents, so that nothing changes what was set.
-    for path, inode in reversed(paths):
-        at, link = top + path, inode["kind"] == "symlink"
-        if not os.path.lexists(at):
+    for path, inode in reversed(made.values()):
+        try:
+            set_attributes(path, inode, attributes.get(inode["ino"], ()), top + path)
+        except OSError as error:
+            report.lose_path(path, f"cannot set its attributes: {error.strerror}")
+
+
+def load_newest(place: Backends, volume: str | None) -> tuple[dict, dict, dict]:
+    """Returns the newest intact manifest, with its rows and its patches."""
+    names = place.manifest_names(volume)
+    for sequence, name in names:
+        try:
+            manifest = json.loads(place.block(parse_cid(name.read_text().strip())))
+            if manifest["format"] > 4:
+                sys.exit(f"{name} has a newer format than this program knows")
+            state, chains = state_of(place, manifest)
+        except (Damaged, OSError, ValueError) as error:
+            report.warn(f"{name}: {error}; another one is tried")
             continue
-        if os.geteuid() == 0:
-            os.chown(at, inode["uid"], inode["gid"], follow_symlinks=False)
-        if not link:
-            for name, value in attributes.get(inode["ino"], ()):
-                os.setxattr(at, name, value)
-            os.chmod(at, inode["mode"])
-        times = [inode[f"{t}_s"] * 10**9 + inode[f"{t}_ns"] for t in ("atime", "mtime")]
-        os.utime(at, ns=tuple(times), follow_symlinks=False)
+        if sequence < names[0][0]:
+            report.lose(f"the newest checkpoint is damaged, so changes after {time_of(manifest)} may be missing")
+        return manifest, state, chains
+    report.lose("no manifest is whole")
+    sys.exit(report.exit_code())
+
+
+def choose_whole(history: History, contents: Contents, newest: dict) -> dict:
+    def count_missing(state: dict) -> int:
+        return sum(not contents.has(inode) or "is_outdated" in inode for _, inode in tree_of(state))
+
+    if count_missing(newest) == 0 and not history.may_lack_writes():
+        return newest
+    point = history.last_whole_point(count_missing)
+    if point is None:
+        report.warn("the backends have no whole state, so the newest one is read")
+        return newest
+    report.warn(f"the last whole state is the restore point {point_name(point)} of {time_of(point)}")
+    return history.at_point(point)
 
 
 def main():
     parser = argparse.ArgumentParser(description="read a volume without Cairn")
-    parser.add_argument("backend")
+    parser.add_argument("backend", nargs="+", type=pathlib.Path, help="each supplies what the others lack")
     parser.add_argument("--volume")
     parser.add_argument("--into")
+    moment = parser.add_mutually_exclusive_group()
+    moment.add_argument("--at", metavar="NAME", type=os.fsencode, help="read a snapshot or a restore point")
+    moment.add_argument("--whole", action="store_true", help="read the last state of which no file is missing")
+    moment.add_argument("--history", action="store_true", help="list the snapshots and restore points")
     given = parser.parse_args()
-    place = Place(given.backend)
-    for name in place.manifests(given.volume):
-        try:
-            manifest = json.loads(place.block(name.read_text().strip()))
-            if manifest["format"] > 4:
-                sys.exit(f"{name} has a newer format than this program knows")
-            state = state_of(place, manifest)
-            paths = tree_of(state)
-            break
-        except Damaged as error:
-            print(f"{name.name}: {error}; an older one is tried", file=sys.stderr)
+    place = Backends(given.backend, report)
+    manifest, state, chains = load_newest(place, given.volume)
+    history = History(state)
+    if given.history:
+        return print(*history.describe(), sep="\n")
+
+    contents = Contents(place, manifest["profile"], history.volume_rows)
+    root = ROOT
+    if given.at:
+        state, root = history.named(given.at) or parser.error("no snapshot or restore point has that name; see --history")
     else:
-        sys.exit("no manifest is whole")
+        state = {**state, "inodes": dict(state["inodes"])}
+        attach_patches(place, state, chains)
+    if given.whole:
+        state = choose_whole(history, contents, state)
+
+    paths = tree_of(state, root)
     if given.into:
-        return make(place, state, paths, given.into)
+        return make(contents, state, paths, given.into)
     letters = {"file": stat.S_IFREG, "directory": stat.S_IFDIR, "symlink": stat.S_IFLNK}
     for path, inode in paths:
         mode = stat.filemode(letters.get(inode["kind"], 0) | inode["mode"])
@@ -379,3 +344,4 @@ def main():
 
 
 main()
+sys.exit(report.exit_code())

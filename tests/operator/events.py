@@ -34,7 +34,9 @@ def draw_config(generator, work):
 
 
 class Site:
-    def __init__(self, cairn, work, seed):
+    def __init__(self, cairn, work, seed, rescue_python=""):
+        # If set, it runs the scripts in `examples` in each drill.
+        self.rescue_python = rescue_python
         self.random = random.Random(seed)
         self.work = work
         self.disks = work / "disks"

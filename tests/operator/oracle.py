@@ -10,7 +10,9 @@ from pathlib import Path
 import programs
 from machine import Machine
 from stores import Store
-from system import Violation, attempt, isolated, run
+from system import Violation, attempt, isolated, require, run
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def drill(site, floors, first, others_late):
@@ -43,7 +45,8 @@ def recover_elsewhere(site, stores, floors, task, failure):
         for store in stores:
             store.freeze(False)
         os.kill(daemon, signal.SIGCONT)
-    task = {**task, "config": site.config, "stores": list(map(dataclasses.asdict, stores)), "promises": promises}
+    task = {**task, "config": site.config, "stores": list(map(dataclasses.asdict, stores)), "promises": promises,
+            "python": site.rescue_python}
     (copy / "task.json").write_text(json.dumps(task))
     with site.writers.paused():
         done = attempt(*isolated(site.machine.binary, "--drill", copy))
@@ -79,6 +82,9 @@ def recover_copy(cairn, copy):
             store.connect()
         elif store.data.exists():
             store.disconnect()
+    if task["python"] and not late:
+        check_without_cairn(copy, stores, task)
+
     machine = Machine(cairn, copy, task["config"])
     if task["alone"]:
         check_alone(machine, first, task["promises"])
@@ -99,3 +105,30 @@ def check_alone(machine, store, promises):
     copy = machine.mountpoint.with_name("copy")
     run("cp", "-a", machine.data, copy)
     programs.check(copy, promises)
+
+
+def plain_copy(store, copy, task):
+    """Returns a directory with the objects of a backend, decrypted and decompressed."""
+    folder = store.data / "cairn"
+    if store.kind == "s3":
+        folder = copy / f"{store.name}.objects"
+        run("rclone", "copy", store.rclone_path(), folder)
+    if not any(folder.glob("packs/*.zst*")):
+        return folder
+
+    identity = ["--identity", task["config"]["identity"]] if task["config"]["encrypt"] else []
+    run(task["python"], EXAMPLES / "decrypt_backend.py", folder, copy / f"{store.name}.plain", *identity)
+    return copy / f"{store.name}.plain"
+
+
+def check_without_cairn(copy, stores, task):
+    """The scripts in `examples` must return what a recovery must."""
+    folders = [plain_copy(store, copy, task) for store in stores]
+    folders = [folder for folder in folders if (folder / "names").exists()]
+    done = attempt(task["python"], EXAMPLES / "read_backend.py", *folders, "--into", copy / "rescued", *["--whole"] * task["alone"])
+    # The programs go on writing, so the newest state may name data that no backend has yet.
+    require(done.returncode in (0, 6), f"read_backend.py exits with {done.returncode}: {done.stderr}")
+    try:
+        programs.check(copy / "rescued/data", task["promises"])
+    except Violation as violation:
+        raise Violation(f"read_backend.py: {violation}: {done.stderr}") from None

@@ -25,7 +25,7 @@ from system import isolated, run_in_namespace
 
 
 def run_here(options, work):
-    site = events.Site(options.cairn, work, options.seed)
+    site = events.Site(options.cairn, work, options.seed, options.rescue)
     try:
         site.begin()
         for number in range(options.events):
@@ -43,7 +43,8 @@ def run_here(options, work):
 
 def run_seed(options, seed):
     work = Path(tempfile.mkdtemp(prefix=f"cairn-operator-{seed}.", dir=os.environ.get("TMPDIR", "/var/tmp")))
-    command = isolated(options.cairn, "--seed", seed, "--events", options.events, "--inside", work, *["--keep"] * options.keep)
+    command = isolated(options.cairn, "--seed", seed, "--events", options.events, "--inside", work,
+                       f"--rescue={options.rescue}", *["--keep"] * options.keep)
     done = subprocess.run(command, env=environment(work), stdin=subprocess.DEVNULL,
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False)
     if done.returncode == 0:
@@ -65,6 +66,8 @@ def main():
     parser.add_argument("--events", type=int, default=4, help="events in each seed")
     parser.add_argument("--workers", type=int, default=3, help="seeds that run at once")
     parser.add_argument("--keep", action="store_true", help="keep the files of a seed that fails")
+    parser.add_argument("--rescue", default="", metavar="PYTHON",
+                        help="also read the backends with the scripts in examples, run by this Python with pyarrow")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--drill", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

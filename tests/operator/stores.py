@@ -52,6 +52,9 @@ class Store:
         }.get(self.kind, f"{self.kind}://{self.data}/cairn?")
         return f"{address}id={self.name}&domain={self.name}{self.settings}"
 
+    def rclone_path(self):
+        return f":s3,provider=Minio,env_auth,endpoint='http://127.0.0.1:{self.port}':bucket/cairn"
+
     def create(self):
         self.disk.mkdir(parents=True)
         run("mount", "-t", "tmpfs", "-o", f"size={self.size}", "none", self.disk)
