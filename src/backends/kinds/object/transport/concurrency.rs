@@ -56,8 +56,11 @@ impl Concurrency {
         Ok(Permit { concurrency: self, permit: Some(permit) })
     }
 
-    pub fn has_responded_recently(&self) -> bool {
-        self.state.lock().last_response.is_some_and(|at| at.elapsed() < RECENT)
+    /// Returns whether a refused connection may be one too many. On a slow line, the requests that use
+    /// up the server's limit can take much longer than [`RECENT`].
+    pub fn may_be_at_limit(&self) -> bool {
+        let state = self.state.lock();
+        state.last_response.is_some_and(|at| state.in_flight > 0 || at.elapsed() < RECENT)
     }
 
     pub fn note_response(&self) {

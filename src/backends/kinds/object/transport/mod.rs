@@ -207,9 +207,7 @@ impl Transport {
 
 fn is_worth_repeating(failure: &Failure, connections: &Connections) -> bool {
     match failure.what {
-        Cause::NoAnswer(TransportFailure::Refused) => {
-            connections.concurrency.has_responded_recently()
-        }
+        Cause::NoAnswer(TransportFailure::Refused) => connections.concurrency.may_be_at_limit(),
         _ => failure.is_passing(),
     }
 }
