@@ -1,7 +1,7 @@
 //! Keeps a password or an SSH key that a server has rejected from being sent again for a while.
 //!
 //! Nextcloud blocks a whole address after ten failed logins in 30 minutes, and fail2ban after five. The
-//! record belongs to the process, because a backend that is down is opened anew at each probe.
+//! rejections are process-wide, because each probe reopens an unreachable backend.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
