@@ -488,15 +488,20 @@ impl Evictor {
                 held.missing.push(id);
                 continue;
             };
-            if id.codec() != cid::DAG_PB {
-                if held.leaves.len() <= BLOCKS_MAX {
-                    held.leaves.push((place, id));
-                }
-                continue;
-            }
-            held.nodes.push((place, id));
-            if let Some(data) = self.shared.fetcher.here(&id)? {
-                stack.extend(parse_node(&id, &data).map_err(std::io::Error::other)?.children());
+
+            // The leaves of a CIDv0 file are dag-pb blocks too.
+            let children = if id.codec() == cid::DAG_PB {
+                let data = self.shared.fetcher.here(&id)?;
+                let node = data.map(|data| parse_node(&id, &data)).transpose();
+                node.map_err(std::io::Error::other)?.map(|node| node.children())
+            } else {
+                Some(Vec::new())
+            };
+            if children.as_ref().is_none_or(|children| !children.is_empty()) {
+                held.nodes.push((place, id));
+                stack.extend(children.into_iter().flatten());
+            } else if held.leaves.len() <= BLOCKS_MAX {
+                held.leaves.push((place, id));
             }
         }
         Ok(held)
