@@ -10,6 +10,7 @@
 //!
 //! Lock order: the budget's locks are taken last, after the gate and the pack state.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::budget::{Budget, free_share};
@@ -95,7 +96,9 @@ impl LocalStore {
         let start = Instant::now();
         loop {
             let reservation = self.reserve(len, budget.bytes())?;
-            if reservation.is_some() || !budget.wait_for_eviction(len, start) {
+            // Nothing is evicted during a hold, such as an export's.
+            let is_held = self.holds.load(Ordering::Acquire) > 0;
+            if reservation.is_some() || is_held || !budget.wait_for_eviction(len, start) {
                 return Ok(reservation);
             }
         }
