@@ -36,6 +36,9 @@ pub struct MarkToken {
     /// Number of rows visited.
     pub rows: u64,
     pub(crate) journal: JournalCover,
+    /// The number of files in the snapshot, and their total size.
+    pub(crate) files: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Decodes a row into a [`Change`]. Returns `None` for tables that are not checkpointed.
@@ -133,6 +136,8 @@ pub(crate) struct DirtyMarks {
 impl DirtyMarks {
     pub fn open(db: &Arc<Database>, events: &Arc<EventRows>) -> Result<Arc<Self>> {
         let taken = Mutex::new(MarkToken {
+            files: 0,
+            bytes: 0,
             epoch: db.row(keys::MARKS_TAKEN)?.unwrap_or(0),
             events: db.row(keys::EVENTS_TAKEN)?.unwrap_or(0),
             rows: 0,
@@ -229,6 +234,8 @@ impl DirtyMarks {
                 events,
                 rows: 0,
                 journal: self.db.journal().snapshot(),
+                files: commit_state.stats().files,
+                bytes: commit_state.stats().bytes,
             };
             (self.db.snapshot()?, token)
         };

@@ -159,7 +159,6 @@ impl Checkpointer {
             versions.insert(self.options.writer.stream().to_string(), token.journal.position);
             self.state.lock().history.merge(&versions);
         }
-        let stats = self.namespace.stats();
         let manifest = Manifest {
             format: match self.namespace.points.list().last_number {
                 0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
@@ -177,8 +176,8 @@ impl Checkpointer {
             writer: self.options.writer,
             versions,
             created: self.clock.now(),
-            files: stats.files,
-            bytes: stats.bytes,
+            files: token.files,
+            bytes: token.bytes,
         };
         let bytes = manifest.encode()?;
         let path = dir.join(format!("manifest-{sequence:012}.json"));
