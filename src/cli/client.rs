@@ -28,6 +28,7 @@ use crate::types::{Suggestion, printable};
 use crate::volume::identity::{Identity, Lock, default_volume};
 use crate::volume::mountpoint::memory::remembered;
 use crate::volume::mountpoint::transition::Transition;
+use crate::volume::open::blame_damaged_metadata;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
@@ -352,9 +353,11 @@ impl Target {
         let pid = i32::try_from(std::process::id()).unwrap_or(0);
         let response = handler.call(&message, pid, &mut progress);
         bar.clear();
-        handler.close()?;
+        // A background thread can meet the damage first, which then fails any step.
+        let classify = |failure| blame_damaged_metadata(&self.volume, failure);
+        handler.close().map_err(Error::from).map_err(classify)?;
         print_repeats();
-        decode(response?)
+        decode(response.map_err(classify)?)
     }
 
     /// Passes the daemon's stream to `item` until that returns `false` or the stream ends. Returns

@@ -30,11 +30,19 @@ use crate::metadata::{EmbeddedEngine, EventLog, History, PathFinder};
 use crate::replication::{BackendCollector, Events, Evictor, Registry, WholePoints};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::space_reserve;
-use crate::types::error::{ErrorCode, Failure, Result, busy, failed, usage};
+use crate::types::error::{Error, ErrorCode, Failure, Result, busy, failed, usage};
 use crate::types::{VolumeId, WriterId};
 
 /// How long opening a volume waits for its backends to be claimed and compared.
 pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Gives a failure the code for damage, if the metadata of the volume in `dir` is known to have any.
+pub(crate) fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
+    if failure.code == ErrorCode::Failed && EmbeddedEngine::has_met_damage(&dir.join("meta")) {
+        failure.code = ErrorCode::Damaged;
+    }
+    failure
+}
 
 impl Volume {
     /// Opens a volume and starts its background work. Unreachable backends are retried later, and
@@ -53,13 +61,9 @@ impl Volume {
     pub(crate) fn start(dir: &Path, mode: &VolumeMode, start: &StartOptions) -> Result<Self> {
         let dir = &own_volume(dir)?;
         let shutdown = Shutdown::default();
-        Self::build(dir, mode, start, shutdown.clone()).map_err(|mut failure| {
+        Self::build(dir, mode, start, shutdown.clone()).map_err(|failure| {
             shutdown.trigger();
-            if failure.code == ErrorCode::Failed
-                && EmbeddedEngine::has_met_damage(&dir.join("meta"))
-            {
-                failure.code = ErrorCode::Damaged;
-            }
+            let mut failure = blame_damaged_metadata(dir, failure);
 
             let is_full = space_reserve(&dir.join("store")).is_disk_full();
             if failure.code == ErrorCode::Failed && is_full && !mode.read_only {
