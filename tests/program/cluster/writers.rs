@@ -160,6 +160,7 @@ fn shared_files_stay_right_through_failovers() {
 }
 
 #[test]
+#[ignore = "long; run by `scripts/soak long`"]
 fn pjdfstest_and_fsx_pass_on_a_node_that_does_not_lead() {
     let world = World::mountable();
     let site = Site::start(&world);

@@ -279,14 +279,22 @@ pub fn detach(at: &Path) {
 /// How long a test waits for a condition before it reports a hang. This is no bound on speed.
 pub const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Polls until the condition holds.
+/// Polls until the condition holds. Most conditions start a program, so a long wait checks less often,
+/// and leaves the processors to the work that it waits for.
 #[track_caller]
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let (_keep, never) = std::sync::mpsc::channel::<()>();
     let start = Instant::now();
-    while !holds() {
+    loop {
+        let check = Instant::now();
+        if holds() {
+            return;
+        }
         assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
-        never.recv_timeout(Duration::from_millis(20)).unwrap_or(());
+
+        let pause = (check.elapsed() * 4).min(start.elapsed() / 8);
+        let pause = pause.clamp(Duration::from_millis(20), Duration::from_millis(500));
+        never.recv_timeout(pause).unwrap_or(());
     }
 }
 

@@ -61,6 +61,7 @@ impl FakeDrive {
 }
 
 #[test]
+#[ignore = "long; run by `scripts/soak long`"]
 fn fake_drive_passes_conformance_on_bad_network() {
     let world = World::new();
     let drive = FakeDrive::start(&world);

@@ -86,6 +86,7 @@ fn local_remote_passes_conformance_and_recovers() {
 }
 
 #[test]
+#[ignore = "long; run by `scripts/soak long`"]
 fn webdav_remote_passes_conformance_on_bad_network() {
     let world = World::new();
     let server = DavServer::start(&world, DavKind::Apache);
