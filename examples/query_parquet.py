@@ -22,12 +22,26 @@ for file in manifest["deltas"]:
     assert delta.column_names[:2] == ["table", "op"], delta.column_names
     rows += delta.num_rows
 print(f"{len(manifest['deltas'])} deltas with {rows} rows")
-inodes = pq.read_table(base / "inodes.parquet").to_pylist()
-newest = {row["ino"]: row for row in inodes}
-for file in manifest["deltas"]:
-    delta = pq.read_table(folder / f"delta-{file['sequence']:012d}.parquet").to_pylist()
-    newest.update({row["inodes"]["ino"]: row["inodes"] for row in delta if row["table"] == "inodes"})
-files = [row for row in newest.values() if row["kind"] == "file"]
+
+
+def newest(table, key):
+    rows = {key(row): row for row in pq.read_table(base / f"{table}.parquet").to_pylist()}
+    for file in manifest["deltas"]:
+        for row in pq.read_table(folder / f"delta-{file['sequence']:012d}.parquet").to_pylist():
+            if row["table"] == table:
+                rows[key(row[table])] = row[table] if row["op"] == "put" else None
+    return [row for row in rows.values() if row]
+
+
+entries = {}
+for row in newest("dentries", lambda row: (row["parent"], row["name"])):
+    entries.setdefault(row["parent"], []).append(row["ino"])
+# The tables also hold the snapshots, which the root does not lead to.
+live, pending = set(), [1]
+while pending:
+    live.add(pending[-1])
+    pending += entries.get(pending.pop(), [])
+files = [row for row in newest("inodes", lambda row: row["ino"]) if row["kind"] == "file" and row["ino"] in live]
 assert len(files) == manifest["files"], (len(files), manifest["files"])
 assert sum(row["size"] for row in files) == manifest["bytes"]
 events = folder.parent / "events"

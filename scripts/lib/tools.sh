@@ -21,7 +21,8 @@ packages=(
 # synapse-core and viem.
 npm_packages=(azurite@3.35.0 ipfs-car@3.1.0 axe-core@4.14.1 @filoz/synapse-core@0.5.2 viem@2.58.13
     eslint@9.39.5 @eslint/js@9.39.5 globals@16.5.0)
-python_packages=(cryptography==51.0.1 duckdb==2.0.0 mypy==2.5.0 pyarrow==21.0.0 ruff==0.17.8 schemathesis==4.32.5 tuspy==1.1.0)
+python_packages=(cryptography==51.0.1 duckdb==2.0.0 mypy==2.5.0 pandas==3.1.2 polars==2.2.0 pyarrow==21.0.0
+    ruff==0.17.8 schemathesis==4.32.5 tuspy==1.1.0)
 
 as_root() {
     if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::operation::{Context, Registered};
 use super::{
-    backend, backup, cache, checkpoint, conflict, files, fsck, gc, pin, policy, quota,
+    backend, backup, cache, checkpoint, conflict, files, fsck, gc, inventory, pin, policy, quota,
     restore_points, schedule, settings, snapshot, sql, status, trash,
 };
 use crate::protocol::request::Message;
@@ -21,6 +21,7 @@ const GROUPS: &[&[Registered]] = &[
     backend::self_test::OPERATIONS,
     backup::create::OPERATIONS,
     backup::folders::OPERATIONS,
+    backup::graft::OPERATIONS,
     backup::import::OPERATIONS,
     backup::remote::OPERATIONS,
     backup::transfer::OPERATIONS,
@@ -33,6 +34,7 @@ const GROUPS: &[&[Registered]] = &[
     files::removal_check::OPERATIONS,
     fsck::OPERATIONS,
     gc::OPERATIONS,
+    inventory::OPERATIONS,
     pin::list::OPERATIONS,
     pin::map::OPERATIONS,
     pin::queue::OPERATIONS,

@@ -17,6 +17,7 @@ pub(crate) mod fsck;
 pub(crate) mod gc;
 #[cfg(test)]
 mod gc_tests;
+pub(crate) mod inventory;
 pub(crate) mod operation;
 pub(crate) mod pin;
 pub(crate) mod policy;

@@ -7,14 +7,16 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
+use super::backup::interruption::Interruption;
+use super::backup::transfer::client_output;
 use super::operation::{Context, Operation, Registered, register};
-use crate::metadata::checkpoint::{IsOver, SqlError, answer};
+use crate::metadata::checkpoint::{IsOver, LoadedQuery, SqlError};
 use crate::protocol::operations::files::Found;
-use crate::protocol::operations::status::sql::RunQuery;
+use crate::protocol::operations::status::sql::{RunQuery, SaveQuery, SavedTable};
 use crate::types::error::{Error, ErrorCode, Result, busy};
 use crate::volume::Volume;
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<RunQuery>()];
+pub(crate) const OPERATIONS: &[Registered] = &[register::<RunQuery>(), register::<SaveQuery>()];
 
 /// How often a waiting query checks for a timeout or an exited client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +29,23 @@ fn has_exited(pid: i32) -> bool {
 
 impl Operation for RunQuery {
     fn run(self, Context { volume, sql, client, .. }: Context<'_>) -> Result<Found> {
-        sql.query(volume, &self, client)
+        let deadline = Instant::now() + Duration::from_secs(self.seconds.into());
+        let is_over: IsOver = Arc::new(move || Instant::now() >= deadline || has_exited(client));
+        let found =
+            sql.run(volume, &self.sql, &is_over, |query| query.answer(self.limit as usize))?;
+        Ok(Found { columns: found.columns, rows: found.rows, more: found.more })
+    }
+}
+
+/// A whole result may take any time, so only the client's exit or an unmount ends the query.
+impl Operation for SaveQuery {
+    fn run(self, Context { volume, sql, client, .. }: Context<'_>) -> Result<SavedTable> {
+        let out = client_output(client, self.fd)?;
+        let interruption = Interruption::of_client(volume, client);
+        let is_over: IsOver = Arc::new(move || !matches!(interruption.cause(), Ok(None)));
+        let save = |query: &LoadedQuery<'_>| query.save(out, self.format, &volume.dir);
+        let rows = sql.run(volume, &self.sql, &is_over, save)?;
+        Ok(SavedTable { rows, format: self.format, at: None })
     }
 }
 
@@ -36,11 +54,14 @@ impl Operation for RunQuery {
 pub(crate) struct SqlRunner(Mutex<()>);
 
 impl SqlRunner {
-    /// Runs a query. It is aborted after its timeout or when the process `client_pid` exits.
-    fn query(&self, volume: &Volume, request: &RunQuery, client_pid: i32) -> Result<Found> {
-        let deadline = Instant::now() + Duration::from_secs(request.seconds.into());
-        let is_over: IsOver =
-            Arc::new(move || Instant::now() >= deadline || has_exited(client_pid));
+    /// Loads the rows that a query reads, and passes it to `finish`.
+    fn run<T>(
+        &self,
+        volume: &Volume,
+        sql: &str,
+        is_over: &IsOver,
+        finish: impl FnOnce(&LoadedQuery<'_>) -> Result<T, SqlError>,
+    ) -> Result<T> {
         let _guard = loop {
             if let Some(guard) = self.0.try_lock_for(POLL_INTERVAL) {
                 break guard;
@@ -49,15 +70,16 @@ impl SqlRunner {
                 return Err(busy("another query is running; try again in a minute"));
             }
         };
-        let found = answer(&volume.namespace, &request.sql, request.limit as usize, &is_over)
-            .map_err(|error| {
-                let code = match error {
-                    SqlError::Question(_) => ErrorCode::Usage,
-                    SqlError::TooLong => ErrorCode::Busy,
-                    SqlError::Metadata(_) | SqlError::Database(_) => ErrorCode::Failed,
-                };
-                Error::from_source(code, error)
-            })?;
-        Ok(Found { columns: found.columns, rows: found.rows, more: found.more })
+
+        let states = volume.replicator.copy_states();
+        let loaded = LoadedQuery::new(&volume.namespace, sql, &|copy| states.name(copy), is_over);
+        loaded.and_then(|query| finish(&query)).map_err(|error| {
+            let code = match error {
+                SqlError::Question(_) => ErrorCode::Usage,
+                SqlError::TooLong => ErrorCode::Busy,
+                SqlError::Metadata(_) | SqlError::Database(_) => ErrorCode::Failed,
+            };
+            Error::from_source(code, error)
+        })
     }
 }

@@ -147,6 +147,11 @@ impl BlockTable {
         Some((row, &mut self.rows[row]))
     }
 
+    /// Prepares for another walk of the DAGs.
+    pub fn forget_reached(&mut self) {
+        self.rows.iter_mut().for_each(|stored| stored.reached = false);
+    }
+
     /// Iterates over all blocks in archive order.
     pub fn iter(&self) -> impl Iterator<Item = &BlockEntry> {
         self.rows.iter()

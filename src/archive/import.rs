@@ -9,12 +9,12 @@ use bytes::Bytes;
 
 use super::error::{ArchiveError, io_error};
 use super::limits::{Allowance, DagStats};
-use super::report::{IndexState, Report};
+use super::report::{IndexState, Report, Tolerance};
 use super::scan::input::Interruptible;
 use super::scan::sections::{Roots, Scanned, Scanner};
 use super::scan::spool::Rereadable;
-use crate::content::ContentError;
 use crate::content::car::CarHeader;
+use crate::content::{ContentError, inline_block};
 use crate::types::{Cid, WideCid};
 
 /// A validated archive: all blocks match their hashes and the DAG is complete.
@@ -68,7 +68,7 @@ impl Archive {
         spool_dir: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        Self::read_within(input, spool_dir, &Allowance::default(), progress)
+        Self::read_within(input, spool_dir, &Allowance::default(), Tolerance::Nothing, progress)
     }
 
     /// Like [`Archive::read_file`], with an `allowance` that also applies to all later use of the
@@ -77,20 +77,21 @@ impl Archive {
         mut file: File,
         spool_dir: &Path,
         allowance: &Allowance,
+        tolerance: Tolerance,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
         let rereadable = file.metadata()?.is_file() && file.stream_position()? == 0;
         let source_file = rereadable.then(|| file.try_clone()).transpose()?;
         let source_file = source_file.map(|file| Rereadable::Open(Arc::new(file)));
-        let mut scanner = Scanner::new(spool_dir, allowance);
+        let mut scanner = Scanner::new(spool_dir, allowance).tolerating(tolerance);
         scanner.add(&mut Interruptible { file, allowance }, source_file, progress)?;
         Self::complete(scanner, Roots::ToImport)
     }
 
-    /// Combines the archives that `scanner` has read. Fails if anything is damaged or missing.
+    /// Combines the archives that `scanner` has read. Fails for a defect that it does not tolerate.
     pub(crate) fn complete(scanner: Scanner, roots: Roots<'_>) -> Result<Self, ArchiveError> {
         let scanned = scanner.finish(roots)?;
-        if !scanned.report.is_whole() {
+        if !scanned.tolerance.accepts(&scanned.report) {
             return Err(ArchiveError::Faulty(Box::new(scanned.report)));
         }
         let Report { duplicates, extra, index, .. } = &scanned.report;
@@ -100,6 +101,33 @@ impl Archive {
             indexed: *index == IndexState::Good,
             scanned,
         })
+    }
+
+    /// Describes the defects that were tolerated, if any.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let report = &self.scanned.report;
+        match &report.index {
+            _ if !report.has_all_data() => Some(format!("the archive is damaged: {report}")),
+            IndexState::Bad(reason) => {
+                Some(format!("the archive's index is not usable, and is not needed: {reason}"))
+            }
+            IndexState::Absent | IndexState::Good => None,
+        }
+    }
+
+    /// Returns whether a walk leaves out what it cannot create, and goes on.
+    pub(super) fn salvages(&self) -> bool {
+        self.scanned.tolerance == Tolerance::Damage
+    }
+
+    pub(super) fn orphans(&self) -> &[Cid] {
+        &self.scanned.orphans
+    }
+
+    /// Returns whether a block is inline, or is stored and reachable from a root.
+    pub(crate) fn has(&self, id: &Cid) -> bool {
+        inline_block(id).is_some()
+            || self.scanned.block_table.get(id).is_some_and(|one| one.reached)
     }
 
     /// Returns the roots as the archive spells them.
@@ -154,16 +182,8 @@ impl Archive {
     /// because they need no storage.
     #[must_use]
     pub fn cids(&self) -> Vec<Cid> {
-        self.reached().collect()
-    }
-
-    /// Like [`Archive::cids`], but returns an iterator.
-    pub(crate) fn reached(&self) -> impl Iterator<Item = Cid> {
-        self.scanned
-            .block_table
-            .iter()
-            .filter(|stored| stored.reached)
-            .map(|stored| stored.key.cid())
+        let reached = self.scanned.block_table.iter().filter(|stored| stored.reached);
+        reached.map(|stored| stored.key.cid()).collect()
     }
 
     /// Reads a block from the spool.
@@ -176,7 +196,7 @@ impl Archive {
     }
 
     /// Adapts [`Archive::load`] to the callbacks of `content`.
-    pub(super) fn load_node(&self, id: &Cid) -> Result<Bytes, ContentError> {
+    pub(crate) fn load_node(&self, id: &Cid) -> Result<Bytes, ContentError> {
         self.load(id).map_err(|error| match error {
             ArchiveError::Missing(id) => ContentError::Missing(id),
             ArchiveError::Io(error) => ContentError::Io(error),

@@ -171,6 +171,8 @@ pub(super) struct DagStats {
     pub links: u64,
     /// A codec whose links could not be followed.
     pub unknown_codec: Option<u64>,
+    /// A block is missing that could be a directory, or a shard of one.
+    pub may_lack_directory: bool,
     largest_file: u64,
     max_small_blocks: u64,
 }

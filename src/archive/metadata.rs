@@ -89,8 +89,11 @@ pub(super) struct Metadata {
     _files: TableFiles,
 }
 
-/// Reads the tables under `root`, or returns `None` if it is not a metadata directory.
-pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, ArchiveError> {
+/// Returns the tables under `root`, or `None` if it is not a metadata directory.
+pub(super) fn table_files(
+    archive: &Archive,
+    root: &Cid,
+) -> Result<Option<Vec<DirectoryEntry>>, ArchiveError> {
     if !matches!(parse_node(root, &archive.load(root)?), Ok(Node::Directory { .. })) {
         return Ok(None);
     }
@@ -103,9 +106,12 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, Ar
     names.sort_unstable();
     let mut wanted = TABLES.map(file_name);
     wanted.sort_unstable();
-    if names != wanted {
-        return Ok(None);
-    }
+    Ok((names == wanted).then_some(files))
+}
+
+/// Reads the tables under `root`, or returns `None` if it is not a metadata directory.
+pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, ArchiveError> {
+    let Some(files) = table_files(archive, root)? else { return Ok(None) };
     let dir = TableFiles::create(archive.spool_dir(), "tables-in")?;
     for file in &files {
         copy_out(archive, &file.link.cid, &dir.0.join(&file.name))?;

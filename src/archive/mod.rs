@@ -6,10 +6,13 @@
 //! An import treats the archive as untrusted: lengths, varints and hashes are validated, and the
 //! DAG is checked against the `limits`, before anything is stored. This module does not write to a
 //! volume. An [`ImportPlan`] describes what to create, and [`Archive::load`] supplies the blocks.
+//! `extract` and a backup's restore write to a plain directory, both through `destination`.
 pub(crate) mod backup;
 mod block_index;
+mod destination;
 mod error;
 mod export;
+pub(crate) mod extract;
 mod folder;
 mod import;
 mod limits;
@@ -23,6 +26,7 @@ mod plan;
 mod report;
 mod scan;
 mod tree;
+mod tree_path;
 
 #[cfg(any(test, fuzzing))]
 pub use self::backup::repository::fuzz::fuzz_backup_part;
@@ -35,6 +39,7 @@ pub(crate) use self::limits::{Allowance, import_warning};
 pub use self::metadata::encode_metadata;
 pub use self::node::{ImportContent, ImportNode};
 pub use self::plan::{ImportEntry, ImportPlan};
+pub(crate) use self::report::Tolerance;
 pub use self::report::{Finding, Findings, IndexState, Report};
 pub(crate) use self::scan::input::{Decompressed, Interruptible};
 pub(crate) use self::scan::sections::{Roots, Scanner};

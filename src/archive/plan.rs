@@ -56,12 +56,13 @@ impl Archive {
         let mut plan = ImportPlan::default();
         let notes = Tree::of(self)?.walk(own, None, &mut |step| {
             let (place, node) = match step {
-                Step::Make { place, node } => {
+                Step::Make { place, node, .. } => {
                     plan.nodes.push(node);
                     (place, plan.nodes.len() - 1)
                 }
-                Step::Link { parent, name, node } => (Some((parent, name)), node as usize),
+                Step::Link { parent, name, node, .. } => (Some((parent, name)), node as usize),
                 Step::Filled { node, .. } | Step::Origin { node, .. } => (None, node as usize),
+                Step::Lost { reason, .. } => return Err(ArchiveError::Unusable(reason)),
             };
             if let Some((parent, name)) = place {
                 plan.entries.push(ImportEntry { parent: parent as usize, name, node });

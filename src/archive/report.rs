@@ -99,10 +99,32 @@ impl Report {
     /// formed.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        self.damaged.is_empty()
-            && self.missing.is_empty()
-            && self.fault.is_none()
-            && !matches!(self.index, IndexState::Bad(_))
+        self.has_all_data() && !matches!(self.index, IndexState::Bad(_))
+    }
+
+    /// Like [`Report::is_whole`], whatever the state of the index.
+    pub(super) fn has_all_data(&self) -> bool {
+        self.damaged.is_empty() && self.missing.is_empty() && self.fault.is_none()
+    }
+}
+
+/// The defects that a reader of archives goes past.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tolerance {
+    Nothing,
+    /// An index that is damaged or of an unknown kind. Cairn never looks a block up in one.
+    Index,
+    /// Any damage after the header. The files that it affects are left out.
+    Damage,
+}
+
+impl Tolerance {
+    pub(super) fn accepts(self, report: &Report) -> bool {
+        match self {
+            Self::Nothing => report.is_whole(),
+            Self::Index => report.has_all_data(),
+            Self::Damage => true,
+        }
     }
 }
 

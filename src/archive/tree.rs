@@ -13,9 +13,10 @@ use super::metadata::{self, Metadata};
 use super::metadata_db::{CreatedNode, Lookup, MetadataDb};
 use super::node::{ImportContent, ImportNode};
 use super::origin::{self, DirectoryOrigin};
+use super::tree_path::TreePath;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, Sink, ipld, measure_file, parse_node,
-    read_directory, unescape_name,
+    read_present_shards, unescape_name,
 };
 use crate::metadata::Origin;
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
@@ -31,9 +32,11 @@ const MAX_NOTES: usize = 100;
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
 pub(crate) enum Step {
     /// Creates a node, with its parent directory and name unless it is the root.
-    Make { place: Option<(u64, Name)>, node: ImportNode },
-    /// Adds a hard link to an existing node.
-    Link { parent: u64, name: Name, node: u64 },
+    Make { place: Option<(u64, Name)>, path: TreePath, node: ImportNode },
+    /// Adds a hard link to the existing `node`, which was created from `original`.
+    Link { parent: u64, name: Name, path: TreePath, node: u64, original: ImportNode },
+    /// Reports what a salvage leaves out.
+    Lost { path: TreePath, reason: String },
     /// A directory has all of its entries, so its times can be set.
     Filled { node: u64, atime: Option<Timestamp>, mtime: Option<Timestamp> },
     /// Records a node's original CID, and for a directory the block file of its own nodes.
@@ -54,6 +57,8 @@ pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
 pub(crate) struct Tree<'a> {
     archive: &'a Archive,
     metadata: Option<Metadata>,
+    /// Why a salvage cannot read the second root, which is then taken for the metadata.
+    metadata_damage: Option<String>,
     /// Each root becomes one file, a CAR of its DAG.
     as_car: bool,
     /// The number of distinct CAR files in the last walk.
@@ -64,20 +69,47 @@ impl<'a> Tree<'a> {
     /// Checks the limits and reads the metadata, if the archive has any.
     pub fn of(archive: &'a Archive) -> Result<Self, ArchiveError> {
         archive.check_limits()?;
-        let metadata = match archive.roots() {
-            [_, second] => metadata::find(archive, second)?,
-            _ => None,
+        let found = match archive.roots() {
+            [_, second] => metadata::find(archive, second),
+            _ => Ok(None),
         };
-        Ok(Self { archive, metadata, as_car: false, car_files: Cell::default() })
+        let tree = Self { as_car: false, ..Self::as_car(archive) };
+        match found {
+            Err(error) if archive.salvages() && error.is_damage() => {
+                Ok(Self { metadata_damage: Some(error.to_string()), ..tree })
+            }
+            found => Ok(Self { metadata: found?, ..tree }),
+        }
     }
 
     /// Treats each root as a DAG without files. Nothing is expanded, so no limit applies.
     pub fn as_car(archive: &'a Archive) -> Self {
-        Self { archive, metadata: None, as_car: true, car_files: Cell::default() }
+        Self {
+            archive,
+            metadata: None,
+            metadata_damage: None,
+            as_car: true,
+            car_files: Cell::default(),
+        }
     }
 
     pub fn car_files(&self) -> u64 {
         self.car_files.get()
+    }
+
+    pub fn archive(&self) -> &Archive {
+        self.archive
+    }
+
+    /// Returns the path under which an entry is listed and extracted. The top is the destination
+    /// itself if it is a directory, and is named by its CID otherwise.
+    pub fn file_path(&self, path: &TreePath, kind: FileKind) -> Vec<u8> {
+        match (path.to_bytes(), self.archive.wide_roots()) {
+            (path, [root, ..]) if path.is_empty() && kind != FileKind::Directory => {
+                root.to_string().into_bytes()
+            }
+            (path, _) => path,
+        }
     }
 
     /// Visits every step, each directory before its entries. Content with the profile `own` gets an
@@ -105,10 +137,24 @@ impl<'a> Tree<'a> {
             nodes: HashMap::new(),
             notes: Vec::new(),
         };
-        match (self.archive.roots(), tables) {
-            ([root], _) | ([root, _], Some(_)) => walk.root(root, tables.map(|tables| tables.top)),
-            (roots, _) => walk.forest(roots),
+        let has_metadata = tables.is_some() || self.metadata_damage.is_some();
+        let top = match self.archive.roots() {
+            [root] => walk.root(root, None, false),
+            [root, _] if has_metadata => {
+                walk.root(root, tables.map(|tables| tables.top), tables.is_none())
+            }
+            roots => walk.forest(None, roots).map(Some),
         }?;
+        if let Some(damage) = &self.metadata_damage {
+            let reason = format!(
+                "the modes, owners, times and hard links are lost, so the top is private: {damage}"
+            );
+            walk.step(Step::Lost { path: TreePath::default(), reason })?;
+        }
+        if let Some(top) = top.filter(|_| !self.archive.orphans().is_empty()) {
+            walk.forest(Some(top), self.archive.orphans())?;
+        }
+
         while let Some(open) = walk.stack.pop() {
             walk.fill(&open)?;
         }
@@ -120,11 +166,32 @@ impl<'a> Tree<'a> {
 /// A directory whose entries have not been created yet.
 struct PendingDirectory {
     node: u64,
+    path: TreePath,
     cid: Cid,
     /// The directory's inode in the metadata tables.
     ino: Option<Ino>,
     atime: Option<Timestamp>,
     mtime: Option<Timestamp>,
+}
+
+/// The state of a directory whose entries are being created.
+#[derive(Default)]
+struct Listing {
+    /// The hashes of the names so far.
+    names: HashSet<u128>,
+    original: DirectoryOrigin,
+    /// Something was left out, so the directory no longer has its original CID.
+    is_incomplete: bool,
+}
+
+/// Returns a directory that only its owner can enter, for files whose permissions are unknown.
+fn private_directory() -> ImportNode {
+    ImportNode { mode: Some(0o700), ..ImportNode::of(FileKind::Directory) }
+}
+
+fn name_of(text: String) -> Result<Name, ArchiveError> {
+    Name::new(text.as_bytes())
+        .map_err(|e| ArchiveError::Unusable(format!("cannot use root {text} as a name: {e}")))
 }
 
 struct Walk<'a, 'v, 's> {
@@ -143,30 +210,92 @@ struct Walk<'a, 'v, 's> {
 }
 
 impl Walk<'_, '_, '_> {
-    /// Creates a directory that contains each of several roots, named by its CID.
-    fn forest(&mut self, roots: &[Cid]) -> Result<(), ArchiveError> {
-        let top =
-            self.step(Step::Make { place: None, node: ImportNode::of(FileKind::Directory) })?;
-        let mut seen = HashSet::new();
-        for root in roots.iter().filter(|root| seen.insert(*root)) {
-            let name = Name::new(self.archive.original_cid(root).to_string().into_bytes())
-                .map_err(|e| {
-                    ArchiveError::Unusable(format!("cannot use root {root} as a name: {e}"))
-                })?;
-            let node = self.node(root)?;
-            self.make(Some((top, name)), node, *root, None)?;
-        }
-        Ok(())
+    /// Returns whether a salvage leaves out the entry that has caused `error`.
+    fn can_skip(&self, error: &ArchiveError) -> bool {
+        self.archive.salvages() && (error.is_damage() || matches!(error, ArchiveError::Unusable(_)))
     }
 
-    fn root(&mut self, root: &Cid, ino: Option<Ino>) -> Result<(), ArchiveError> {
-        let (mut node, origin) = self.node(root)?;
+    /// Reports the entry at `path` as lost, or returns the error if it cannot be skipped.
+    fn skip(&mut self, path: TreePath, error: ArchiveError) -> Result<(), ArchiveError> {
+        let reason = match error {
+            _ if !self.can_skip(&error) => return Err(error),
+            ArchiveError::Missing(id) | ArchiveError::Content(ContentError::Missing(id)) => {
+                format!("block {id} is damaged or missing")
+            }
+            ArchiveError::Unusable(reason) => reason,
+            other => other.to_string(),
+        };
+        self.step(Step::Lost { path, reason }).map(drop)
+    }
+
+    /// Creates a directory that contains each of `roots`, named by its CID. It is the top, or else
+    /// the directory in `parent` for the orphans.
+    fn forest(&mut self, parent: Option<u64>, roots: &[Cid]) -> Result<u64, ArchiveError> {
+        let mut path = TreePath::default();
+        let directory = if let Some(parent) = parent {
+            // The suffix keeps the name apart from that of an earlier salvage.
+            let root = self.archive.roots().first().map(cid::text).unwrap_or_default();
+            let name = name_of(format!("lost+found-{}", &root[root.len().saturating_sub(6)..]))?;
+            path = path.join(name.as_bytes());
+            self.note(|| format!("what has lost its directory is in {name:?}, named by its CID"));
+            let place = Some((parent, name));
+            self.step(Step::Make { place, path: path.clone(), node: private_directory() })?
+        } else {
+            // The walk of a root reports its damage.
+            let is_metadata =
+                |root| matches!(metadata::table_files(self.archive, root), Ok(Some(_)));
+            let mut node = ImportNode::of(FileKind::Directory);
+            if roots.iter().any(is_metadata) {
+                node = private_directory();
+                self.note(|| {
+                    "beside other trees, an archive's modes, owners and times are not applied, so the \
+                     top is private; read that archive alone to keep them"
+                        .to_owned()
+                });
+            }
+            self.step(Step::Make { place: None, path: path.clone(), node })?
+        };
+
+        let mut seen = HashSet::new();
+        for root in roots.iter().filter(|root| seen.insert(*root)) {
+            let name = name_of(self.archive.original_cid(root).to_string())?;
+            let path = path.join(name.as_bytes());
+            match self.node(root) {
+                Ok(node) => self.make(Some((directory, name)), path, node, *root, None).map(drop),
+                Err(error) => self.skip(path, error),
+            }?;
+        }
+        Ok(directory)
+    }
+
+    /// Creates the top, and returns it if it is a directory.
+    fn root(
+        &mut self,
+        root: &Cid,
+        ino: Option<Ino>,
+        is_private: bool,
+    ) -> Result<Option<u64>, ArchiveError> {
+        let path = TreePath::default();
+        let (mut node, origin) = match self.node(root) {
+            Err(error) if !self.archive.orphans().is_empty() && self.can_skip(&error) => {
+                let node = private_directory();
+                let top = self.step(Step::Make { place: None, path: path.clone(), node })?;
+                return self.skip(path, error).map(|()| Some(top));
+            }
+            found => found?,
+        };
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino)
             && !rows.describe(ino, &mut node)?
         {
             return Err(ArchiveError::Unusable("its metadata describes another tree".into()));
         }
-        self.make(None, (node, origin), *root, ino)
+
+        let is_directory = node.kind == FileKind::Directory;
+        if is_private {
+            node.mode = Some(if is_directory { 0o700 } else { 0o600 });
+        }
+        let top = self.make(None, path, (node, origin), *root, ino)?;
+        Ok(is_directory.then_some(top))
     }
 
     fn step(&mut self, step: Step) -> Result<u64, ArchiveError> {
@@ -178,13 +307,14 @@ impl Walk<'_, '_, '_> {
     fn make(
         &mut self,
         place: Option<(u64, Name)>,
+        path: TreePath,
         (node, origin): (ImportNode, Option<Origin>),
         cid: Cid,
         ino: Option<Ino>,
-    ) -> Result<(), ArchiveError> {
+    ) -> Result<u64, ArchiveError> {
         let (is_directory, atime, mtime) =
             (node.kind == FileKind::Directory, node.atime, node.mtime);
-        let node = self.step(Step::Make { place, node })?;
+        let node = self.step(Step::Make { place, path: path.clone(), node })?;
         if let Some(origin) = origin.filter(|_| self.sink.is_some()) {
             self.step(Step::Origin { node, origin, blocks: None })?;
         }
@@ -196,9 +326,9 @@ impl Walk<'_, '_, '_> {
             if self.stack.len() as u64 >= MAX_PENDING {
                 return Err(too_many_pending());
             }
-            self.stack.push(PendingDirectory { node, cid, ino, atime, mtime });
+            self.stack.push(PendingDirectory { node, path, cid, ino, atime, mtime });
         }
-        Ok(())
+        Ok(node)
     }
 
     fn note(&mut self, text: impl FnOnce() -> String) {
@@ -210,33 +340,46 @@ impl Walk<'_, '_, '_> {
     /// Creates the entries of a directory. The tree is authoritative; metadata rows add attributes,
     /// hard links and the nodes that `UnixFS` cannot express.
     fn fill(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
-        let (archive, mut names, mut failure) = (self.archive, HashSet::new(), None);
-        let mut original = DirectoryOrigin::default();
-        let read = read_directory(&open.cid, &mut |id| archive.load_node(id), &mut |entry| {
-            self.entry(open, &entry, &mut names, &mut original).map_err(|error| {
+        let archive = self.archive;
+        let mut listing = Listing::default();
+        let mut lost_shard = None;
+        let mut failure = None;
+
+        let mut load = |id: &Cid| match archive.load_node(id) {
+            Err(error @ ContentError::Missing(_)) if archive.salvages() => {
+                lost_shard = Some(error);
+                Ok(None)
+            }
+            loaded => loaded.map(Some),
+        };
+        let read = read_present_shards(&open.cid, &mut load, &mut |entry| {
+            self.entry(open, &entry, &mut listing).map_err(|error| {
                 // This error only stops the traversal; `failure` is the one reported.
                 failure = Some(error);
                 ContentError::Missing(open.cid)
             })
         });
         failure.map_or(Ok(()), Err)?;
-        read?;
-        self.create_special_files(open)?;
-        if let Some(sink) = &mut self.sink {
-            let (origin, blocks) = original.finish(archive, &open.cid, sink)?;
+        let damage = read.err().or(lost_shard);
+        let lacks_names = damage.is_some();
+        if let Some(error) = damage {
+            self.skip(open.path.clone(), error.into())?;
+        }
+
+        self.create_special_files(open, lacks_names)?;
+        if let Some(sink) = self.sink.as_mut().filter(|_| !lacks_names && !listing.is_incomplete) {
+            let (origin, blocks) = listing.original.finish(archive, &open.cid, sink)?;
             self.step(Step::Origin { node: open.node, origin, blocks })?;
         }
         self.step(Step::Filled { node: open.node, atime: open.atime, mtime: open.mtime }).map(drop)
     }
 
-    /// Creates one entry. `names` holds the hashes of the directory's earlier names.
-    fn entry(
-        &mut self,
-        open: &PendingDirectory,
+    /// Returns the name of an entry. `names` holds the hashes of the directory's earlier names.
+    fn valid_name(
+        &self,
         entry: &DirectoryEntry,
         names: &mut HashSet<u128>,
-        original: &mut DirectoryOrigin,
-    ) -> Result<(), ArchiveError> {
+    ) -> Result<Name, ArchiveError> {
         let name = Name::new(unescape_name(&entry.name)).map_err(|e| {
             let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
             ArchiveError::Unusable(format!(
@@ -253,18 +396,47 @@ impl Walk<'_, '_, '_> {
                 "{name:?} occurs twice in a directory; {AS_CAR}"
             )));
         }
-        let (cid, mut ino) = (entry.link.cid, None);
-        let (mut node, origin) = self.node(&cid)?;
-        original.add_entry(&name, &cid);
+        Ok(name)
+    }
+
+    fn entry(
+        &mut self,
+        open: &PendingDirectory,
+        entry: &DirectoryEntry,
+        listing: &mut Listing,
+    ) -> Result<(), ArchiveError> {
+        let name = match self.valid_name(entry, &mut listing.names) {
+            Ok(name) => name,
+            Err(error) => {
+                listing.is_incomplete = true;
+                return self.skip(open.path.clone(), error);
+            }
+        };
+        let path = open.path.join(name.as_bytes());
+        let row = match (&mut self.rows, open.ino) {
+            (Some(rows), Some(directory)) => rows.take(directory, &name)?,
+            _ => None,
+        };
+        let cid = entry.link.cid;
+        let (mut node, origin) = match self.node(&cid) {
+            Ok(found) => found,
+            Err(error) => {
+                listing.is_incomplete = true;
+                return self.skip(path, error);
+            }
+        };
+
+        listing.original.add_entry(&name, &cid);
         if origin.as_ref().is_some_and(|origin| origin.block.is_some()) {
-            original.add_node(&cid);
+            listing.original.add_node(&cid);
         }
-        if let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
-            && let Some(found) = rows.take(directory, &name)?
-        {
+        let mut ino = None;
+        if let (Some(rows), Some(found)) = (&mut self.rows, row) {
             match rows.made(found)? {
                 Some(made) if made.cid == Some(cid) => {
-                    let link = Step::Link { parent: open.node, name, node: made.node };
+                    rows.describe(found, &mut node)?;
+                    let parent = open.node;
+                    let link = Step::Link { parent, name, path, node: made.node, original: node };
                     return self.step(link).map(drop);
                 }
                 Some(_) => {}
@@ -279,24 +451,35 @@ impl Walk<'_, '_, '_> {
         if ino.is_none() && open.ino.is_some() {
             self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
-        self.make(Some((open.node, name)), (node, origin), cid, ino)
+        self.make(Some((open.node, name)), path, (node, origin), cid, ino).map(drop)
     }
 
-    /// Creates the entries that exist only in the metadata.
-    fn create_special_files(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
+    /// Creates the entries that exist only in the metadata. With `lacks_names`, the others among them
+    /// were in a part of the directory that is lost.
+    fn create_special_files(
+        &mut self,
+        open: &PendingDirectory,
+        lacks_names: bool,
+    ) -> Result<(), ArchiveError> {
         let (parent, mut last) = (open.node, None);
         while let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
             && let Some((name, ino)) = rows.untaken(directory, last.as_ref())?
         {
             self.archive.allowance().proceed()?;
             last = Some(name.clone());
+            let path = open.path.join(name.as_bytes());
             match (rows.made(ino)?, rows.special(ino)?) {
-                (Some(CreatedNode { node, cid: None }), Some(_)) => {
-                    (self.visit)(Step::Link { parent, name, node })?;
+                (Some(CreatedNode { node, cid: None }), Some(original)) => {
+                    (self.visit)(Step::Link { parent, name, path, node, original })?;
                 }
                 (None, Some(node)) => {
-                    let node = (self.visit)(Step::Make { place: Some((parent, name)), node })?;
+                    let place = Some((parent, name));
+                    let node = (self.visit)(Step::Make { place, path, node })?;
                     rows.set_made(ino, &CreatedNode { node, cid: None })?;
+                }
+                _ if lacks_names => {
+                    let reason = "its directory entry is damaged or missing".to_owned();
+                    (self.visit)(Step::Lost { path, reason })?;
                 }
                 _ => self.note(|| format!("{name:?} exists only in the metadata and is skipped")),
             }

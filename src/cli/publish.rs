@@ -147,7 +147,8 @@ fn upload(
     let import =
         move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_complete));
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
-    let export = Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
+    let export =
+        Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false, salvage: false };
     let written = target.call(&export, output);
     let is_abandoned = has_no_reader(&to);
     drop(to);

@@ -122,8 +122,10 @@ fn unambiguous(age: Duration) -> String {
 fn add(arguments: Add, output: &Output) -> Result<()> {
     let MountOrVolume { mountpoint, volume } = arguments.volume_argument;
     let target = Target::of_volume_or_path(mountpoint.clone(), volume)?;
-    let exclude =
-        arguments.exclusions.patterns(arguments.path.as_deref().or(mountpoint.as_deref()));
+    let source = arguments.path.as_deref().or(mountpoint.as_deref());
+    let exclude = arguments.exclusions.patterns(source);
+    // Each run reads the file again. This only warns of its lines.
+    arguments.exclusions.patterns_of_file(source, output)?;
     let path = match (arguments.path, mountpoint) {
         (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.1,
         (None, Some(dir)) => Target::of_path(&dir)?.1,

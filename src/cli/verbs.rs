@@ -20,12 +20,13 @@ use super::key::command::KeyVerb;
 use super::output::Output;
 use super::pins::PinVerb;
 use super::policy::PolicyVerb;
+use super::query::inventory::Inventory;
+use super::query::sql::Query;
 use super::queue::QueueVerb;
 use super::quota::QuotaVerb;
 use super::schedule::ScheduleVerb;
 use super::serve::{GatewayArguments, ServeArguments};
 use super::snapshot::SnapshotVerb;
-use super::sql::Query;
 use super::status::events::{EventsArguments, HooksVerb};
 use super::volume::cluster::ClusterVerb;
 use super::volume::conflict::ConflictVerb;
@@ -174,6 +175,8 @@ pub(super) enum Verb {
     Doctor(super::doctor::command::Doctor),
     /// Query the volume's metadata with SQL.
     Query(Query),
+    /// List every path with its CID and copies, as Parquet or CSV.
+    Inventory(Inventory),
     /// Show what losing backends would cost.
     ///
     /// Reports the data lost, and the size, time and cost of the repair. Nothing is changed.
@@ -227,7 +230,7 @@ pub(super) enum Verb {
     Import(super::car::import::ImportArguments),
     /// Publish a file or directory on IPFS through Kubo.
     Publish(super::publish::Publish),
-    /// Inspect and verify CAR archives.
+    /// List, extract and verify CAR archives without a volume.
     Car {
         #[command(subcommand)]
         verb: CarVerb,
@@ -355,7 +358,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
             Verb::Doctor(_) => "error",
             // The silenced storage engine modules log an error when a compaction is deferred to the
             // mount.
-            Verb::Recover(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
+            Verb::Recover(_) | Verb::Inventory(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
                 "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
                  fjall::worker_pool=off"
             }
@@ -394,7 +397,8 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Trim { target, wait } => super::backend::heal::trim(target, wait, &output),
         Verb::Migrate(request) => super::backend::migrate::migrate(request, &output),
         Verb::Doctor(request) => super::doctor::command::doctor(request, &output),
-        Verb::Query(request) => super::sql::query(request, &output),
+        Verb::Query(request) => super::query::sql::query(request, &output),
+        Verb::Inventory(request) => super::query::inventory::inventory(&request, &output),
         Verb::SimulateLoss(request) => super::backend::loss::simulate(request, &output),
         Verb::Policy { verb } => super::policy::policy(verb, &output),
         Verb::Pin { verb } => super::pins::pin(verb, &output),

@@ -6,6 +6,7 @@
 mod error;
 mod index;
 mod reader;
+pub(crate) mod search;
 pub(crate) mod stream;
 mod writer;
 

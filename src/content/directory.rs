@@ -59,13 +59,23 @@ pub fn read_directory(
     load: &mut Load<'_>,
     visit: &mut dyn FnMut(DirectoryEntry) -> Result<(), ContentError>,
 ) -> Result<(), ContentError> {
+    read_present_shards(root, &mut |id| load(id).map(Some), visit)
+}
+
+/// Like [`read_directory`], but skips each shard for which `load` returns `None`.
+pub(crate) fn read_present_shards(
+    root: &Cid,
+    load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, ContentError>,
+    visit: &mut dyn FnMut(DirectoryEntry) -> Result<(), ContentError>,
+) -> Result<(), ContentError> {
     let mut stack = vec![(*root, 0usize)];
     let mut seen = HashSet::new();
     while let Some((id, depth)) = stack.pop() {
         if depth > 16 {
             return Err(ContentError::TooDeep(*root));
         }
-        let block = inline_block(&id).map_or_else(|| load(&id), Ok)?;
+        let block = inline_block(&id).map_or_else(|| load(&id), |block| Ok(Some(block)))?;
+        let Some(block) = block else { continue };
         match parse_node(&id, &block)? {
             Node::Directory { entries, .. } if depth == 0 => {
                 for entry in entries {

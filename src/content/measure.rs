@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
+
 use super::error::ContentError;
 use super::link::{Link, Load};
 use super::node::{Node, inline_block, parse_node};
@@ -23,6 +25,49 @@ pub struct Measured {
     pub profile: Option<Profile>,
 }
 
+/// A part of a file, with all blocks below it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Subtree {
+    pub link: Link,
+    /// Number of blocks, including duplicates.
+    pub blocks: u64,
+}
+
+/// Supplies the blocks of a file that is being measured, in the order of the file.
+pub(crate) trait FileVisitor {
+    /// Returns a dag-pb block. Each is requested once.
+    fn load(&mut self, id: &Cid) -> Result<Bytes, ContentError>;
+
+    /// Returns the length of a raw leaf.
+    fn raw_len(&mut self, id: &Cid) -> Result<u64, ContentError>;
+
+    /// Receives a loaded block, once everything below it has been visited.
+    fn leave_node(&mut self, _id: &Cid, _block: Bytes) -> Result<(), ContentError> {
+        Ok(())
+    }
+
+    /// Receives the beginning of the file, before the next part is visited. `prefix` leads to every
+    /// leaf that was visited, and to every node that was left.
+    fn reach(&mut self, _prefix: &[Subtree]) -> Result<(), ContentError> {
+        Ok(())
+    }
+}
+
+struct Callbacks<'c, 'l> {
+    load: &'c mut Load<'l>,
+    raw_len: &'c mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
+}
+
+impl FileVisitor for Callbacks<'_, '_> {
+    fn load(&mut self, id: &Cid) -> Result<Bytes, ContentError> {
+        (self.load)(id)
+    }
+
+    fn raw_len(&mut self, id: &Cid) -> Result<u64, ContentError> {
+        (self.raw_len)(id)
+    }
+}
+
 /// Checks each declared child size in a file's DAG against the actual size, and sums them. Each
 /// distinct node is loaded once. Raw leaves are not loaded; `raw_len` supplies their lengths.
 ///
@@ -34,7 +79,16 @@ pub fn measure_file(
     load: &mut Load<'_>,
     raw_len: &mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
 ) -> Result<Measured, ContentError> {
-    let mut work = Measure { load, raw_len, known: HashMap::new() };
+    visit_file(root, &mut Callbacks { load, raw_len })
+}
+
+/// Like [`measure_file`], for a caller that copies the blocks in the same pass.
+pub(crate) fn visit_file(
+    root: &Cid,
+    visitor: &mut dyn FileVisitor,
+) -> Result<Measured, ContentError> {
+    let mut work =
+        Measure { visitor, known: HashMap::new(), prefix: Vec::new(), open_nodes_with_data: 0 };
     let part = work.part(root, 0)?;
     let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
     let profile = profiles.into_iter().zip(part.fits).find_map(|(profile, fit)| {
@@ -67,10 +121,13 @@ struct Part {
     fits: [Option<Fit>; 2],
 }
 
-struct Measure<'m, 'l> {
-    load: &'m mut Load<'l>,
-    raw_len: &'m mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
+struct Measure<'m> {
+    visitor: &'m mut dyn FileVisitor,
     known: HashMap<Cid, Part>,
+    /// The completed children of the nodes that are being visited.
+    prefix: Vec<Subtree>,
+    /// No subtree holds the data that such a node has besides its links, so `prefix` has a gap.
+    open_nodes_with_data: usize,
 }
 
 fn malformed(id: &Cid, reason: impl Into<String>) -> ContentError {
@@ -102,14 +159,14 @@ fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fi
     Some(Fit { depth: last.depth + 1, leaves, full })
 }
 
-impl Measure<'_, '_> {
+impl Measure<'_> {
     fn part(&mut self, id: &Cid, depth: u32) -> Result<Part, ContentError> {
         let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
         let inline = inline_block(id);
         if id.codec() == cid::RAW {
             let len = match &inline {
                 Some(bytes) => bytes.len() as u64,
-                None => (self.raw_len)(id)?,
+                None => self.visitor.raw_len(id)?,
             };
             let fits = profiles.map(|profile| leaf_fit(&profile, id, len));
             return Ok(Part { size: len, tsize: len, blocks: 1, fits });
@@ -120,13 +177,19 @@ impl Measure<'_, '_> {
         if depth > MAX_DEPTH {
             return Err(ContentError::TooDeep(*id));
         }
-        let block = inline.map_or_else(|| (self.load)(id), Ok)?;
+        let is_inline = inline.is_some();
+        let block = inline.map_or_else(|| self.visitor.load(id), Ok)?;
         let Node::File { data, links, size, metadata } = parse_node(id, &block)? else {
             return Err(malformed(id, "not a file or file chunk"));
         };
         let (mut tsize, mut blocks) = (block.len() as u64, 1u64);
         let mut below: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
+        let prefix_len = self.prefix.len();
+        self.open_nodes_with_data += usize::from(!data.is_empty());
         for link in &links {
+            if self.open_nodes_with_data == 0 && !self.prefix.is_empty() {
+                self.visitor.reach(&self.prefix)?;
+            }
             let child = self.part(&link.cid, depth + 1)?;
             if child.size != link.size {
                 let reason = format!(
@@ -141,7 +204,15 @@ impl Measure<'_, '_> {
             for (list, fit) in below.iter_mut().zip(child.fits) {
                 list.push(fit);
             }
+            let link = Link { tsize: child.tsize, ..*link };
+            self.prefix.push(Subtree { link, blocks: child.blocks });
         }
+        self.open_nodes_with_data -= usize::from(!data.is_empty());
+        self.prefix.truncate(prefix_len);
+        if !is_inline {
+            self.visitor.leave_node(id, block)?;
+        }
+
         let plain = metadata.mode.is_none() && metadata.mtime.is_none();
         let mut fits = [None, None];
         if plain && links.is_empty() {

@@ -26,11 +26,13 @@ mod zeros;
 
 pub(crate) use self::dag::encode_leaves;
 pub use self::dag::{FileBuilder, import_file, leaf};
+pub(crate) use self::directory::read_present_shards;
 pub use self::directory::{build_directory, read_directory, symlink};
 pub use self::error::ContentError;
 pub use self::hamt::bucket_of;
 pub use self::holes::{holes, seek};
 pub use self::link::{DirectoryEntry, Link, Load, Sink};
+pub(crate) use self::measure::{FileVisitor, Subtree, visit_file};
 pub use self::measure::{Measured, measure_file};
 pub use self::names::{escape_name, unescape_name};
 pub(crate) use self::node::is_self_contained;
@@ -39,6 +41,7 @@ pub use self::profile::{DirectoryEstimate, Profile, UnknownProfile};
 pub use self::rebuild::{Changed, Rebuilt, rebuild};
 pub use self::walk::{LeafSpan, Run, leaves, runs, walk_post_order};
 pub use self::zeros::Zeros;
+pub(crate) use self::zeros::zeros_for;
 
 #[cfg(test)]
 mod dag_tests;

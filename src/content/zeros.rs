@@ -3,12 +3,14 @@
 //! A full leaf of zeros has a known CID, as does a full subtree of such leaves. Both can be
 //! identified from the link alone, without loading or visiting anything below it.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 
 use super::dag::{encode_inner, leaf};
 use super::link::Link;
 use super::profile::Profile;
-use crate::types::{cid, sha256};
+use crate::types::{Cid, cid, sha256};
 
 /// Maximum levels precomputed above the leaves.
 const LEVELS: u32 = 6;
@@ -25,7 +27,19 @@ pub struct Zeros {
     leaf: Bytes,
 }
 
+/// Returns the subtrees of the profile that gives files a root of this CID version.
+pub(crate) fn zeros_for(root: &Cid) -> &'static Zeros {
+    static V0: LazyLock<Zeros> = LazyLock::new(|| Zeros::new(&Profile::UNIXFS_V0_2015));
+    static V1: LazyLock<Zeros> = LazyLock::new(|| Zeros::new(&Profile::UNIXFS_V1_2025));
+    if root.version() == ::cid::Version::V0 { &V0 } else { &V1 }
+}
+
 impl Zeros {
+    /// Returns whether `id` is a full leaf or subtree of zeros.
+    pub(crate) fn is_full_subtree(&self, id: &Cid) -> bool {
+        self.full.iter().any(|full| full.cid == *id)
+    }
+
     /// Precomputes the subtrees by hashing one leaf and one node per level.
     #[must_use]
     pub fn new(profile: &Profile) -> Self {

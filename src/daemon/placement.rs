@@ -17,7 +17,7 @@ pub(super) enum Placement {
 
 pub(super) fn placement(message: &Message) -> Placement {
     match message.name() {
-        "import" | "backup_import" | "conflict.checkout" | "schedule_run" => {
+        "import" | "backup_import" | "backup_graft" | "conflict.checkout" | "schedule_run" => {
             Placement::OnlyOnLeader
         }
         "edit_files" | "requests.add" | "requests.add_all" | "requests.remove" => Placement::Leader,
@@ -43,9 +43,12 @@ pub(super) fn placement(message: &Message) -> Placement {
     }
 }
 
-/// Returns whether a request copies file data by the CIDs in the tree.
+/// Returns whether a request lists the CIDs in the tree, or copies file data by them.
 pub(super) fn exports_files(message: &Message) -> bool {
-    matches!(message.name(), "export" | "export_pieces" | "backup_create" | "backup_export")
+    matches!(
+        message.name(),
+        "export" | "export_pieces" | "backup_create" | "backup_export" | "inventory"
+    )
 }
 
 /// Returns whether a request changes files or snapshots, which a failover must then keep.

@@ -10,7 +10,7 @@
 //! `engine` is the key-value store, and `database` runs transactions on it. `namespace` (the POSIX
 //! tree) and `catalog` (contents, pins, backends, policies) hold the operations, and
 //! `restore_points` the tree's earlier states. `checkpoint`, `events` and `history` write Parquet
-//! files.
+//! files, and `tabular` writes tables for other programs.
 //!
 //! File data, replica placement and caller permissions are handled by other layers.
 
@@ -29,6 +29,7 @@ mod open;
 mod records;
 mod released;
 mod restore_points;
+pub(crate) mod tabular;
 #[cfg(test)]
 pub(crate) mod tests;
 

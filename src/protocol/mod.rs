@@ -6,6 +6,7 @@
 //! that crosses it. This layer does not open volumes.
 
 pub(crate) mod auth;
+pub(crate) mod block_pipe;
 pub(crate) mod handler;
 pub(crate) mod operations;
 pub(crate) mod released;

@@ -108,6 +108,7 @@ pub(crate) use self::recovery::rollback::{
 pub use self::recovery::rollback::{NamedFiles, Unsent};
 pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover, read_newest_manifest};
 pub use self::replicator::{Progress, Replicator};
+pub(crate) use self::report::copy_states::CopyStates;
 pub use self::report::explain::{ExplainedPlace, ExplainedWait, Explanation};
 pub use self::report::pin_sort::PinSort;
 pub use self::report::pins::{

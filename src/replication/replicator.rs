@@ -333,6 +333,13 @@ impl Replicator {
         }
     }
 
+    /// Like [`Replicator::fetch`], for a block of the content at `root`. As after a read of the file, a
+    /// replica that fails is then verified.
+    pub(crate) fn fetch_of(&self, root: &Cid, id: &Cid) -> Result<Bytes> {
+        let whereabouts = self.shared.whereabouts(root)?;
+        self.shared.fetcher.wanted(&Wanted { whereabouts, ..Wanted::new(*id) })
+    }
+
     /// Returns a verified block from the local store, or else from a backend, in which case the
     /// local copy is repaired.
     ///

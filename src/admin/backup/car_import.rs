@@ -1,32 +1,31 @@
 //! Imports CAR archives. Everything is validated first, and the tree appears atomically.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::Seek;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use super::intake::{Intake, Role, await_copies};
 use super::interruption::Interruption;
 use super::transfer::{archive_error, client_path, create_atomically, resolve_new_entry};
 use crate::admin::operation::{Context, Operation};
+use crate::archive::backup::manifest::Problems;
 use crate::archive::{
     self, Allowance, Archive, ArchiveError, ImportContent, ImportNode, Interruptible, Rereadable,
-    Roots, Scanner, Step, Tree,
+    Roots, Scanner, Step, Tolerance, Tree,
 };
 use crate::metadata::{NewNode, SetAttributes};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{Import, ImportedTree};
-use crate::runtime::pipeline;
-use crate::store::PackTicket;
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::input::cid::parse_cid;
-use crate::types::{Block, FileKind, Ino, Name, WideCid, acl, cid, printable};
-use crate::vfs::{GraftContent, Making};
+use crate::types::{Block, Cid, FileKind, Ino, Name, WideCid, acl, printable};
+use crate::vfs::{GraftContent, Making, VfsError};
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 use crate::volume::spool::Spool;
 
-/// Size in bytes of each batch of blocks that an import appends to the store.
-const IMPORT_BATCH: usize = 4 << 20;
 /// Number of directory entries between progress reports.
 const PROGRESS_EVERY: u64 = 256;
 
@@ -73,15 +72,23 @@ impl Operation for Import {
         let fds = std::iter::once(&self.fd).chain(&self.more_fds);
         let inputs: Vec<PathBuf> = fds.map(|fd| client_path(client, *fd)).collect();
         let (spool, allowance) = prepare(volume, inputs.first().cloned())?;
-        let scanner = scan(&inputs, spool.path(), &allowance, progress)?;
+        let tolerance = if self.salvage { Tolerance::Damage } else { Tolerance::Index };
+        let scanner = scan(&inputs, spool.path(), &allowance, tolerance, progress)?;
         let roots = if roots.is_empty() { Roots::ToImport } else { Roots::Given(&roots) };
         let read = Archive::complete(scanner, roots).map_err(archive_error)?;
         let unpacking = if self.as_car { Unpacking::Car } else { Unpacking::Files };
-        unpack(volume, &self.path, (&read, spool), unpacking, Sender::Owner, progress)
+        let interruption = Interruption::new(volume, inputs.first().cloned());
+        let job = Job { volume, archive: &read, sender: Sender::Owner, interruption };
+        let imported = job.unpack(&self.path, spool, unpacking, progress)?;
+        drop(read);
+
+        let waits = await_copies(volume, &self.path, progress)?;
+        Ok(ImportedTree { waits, ..imported })
     }
 }
 
-/// Imports the archive of an HTTP client, which is in a regular file, at a new path.
+/// Imports the archive of an HTTP client, which is in a regular file, at a new path. The caller waits
+/// for the copies.
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],
@@ -90,17 +97,14 @@ pub(crate) fn import(
 ) -> Result<ImportedTree> {
     resolve_new_entry(volume, path)?;
     let (spool, allowance) = prepare(volume, None)?;
-    let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
-        progress(ProgressReport { what: "blocks checked".into(), done, total: None });
-    });
-    unpack(
-        volume,
-        path,
-        (&read.map_err(archive_error)?, spool),
-        unpacking,
-        Sender::Remote,
-        progress,
-    )
+    let read =
+        Archive::read_within(file, spool.path(), &allowance, Tolerance::Index, &mut |done| {
+            progress(ProgressReport { what: "blocks checked".into(), done, total: None });
+        });
+    let archive = &read.map_err(archive_error)?;
+    let interruption = Interruption::new(volume, None);
+    let job = Job { volume, archive, sender: Sender::Remote, interruption };
+    job.unpack(path, spool, unpacking, progress)
 }
 
 /// The import is cancelled once the path `client` disappears.
@@ -115,13 +119,15 @@ fn scan(
     inputs: &[PathBuf],
     spool_dir: &Path,
     allowance: &Allowance,
+    tolerance: Tolerance,
     progress: Progress<'_>,
 ) -> Result<Scanner> {
     let size_of = |path: &PathBuf| {
         path.metadata().ok().filter(std::fs::Metadata::is_file).map(|meta| meta.len())
     };
     let total: Option<u64> = inputs.iter().map(size_of).sum();
-    let (mut scanner, mut before) = (Scanner::new(spool_dir, allowance), 0);
+    let mut scanner = Scanner::new(spool_dir, allowance).tolerating(tolerance);
+    let mut before = 0;
     for path in inputs {
         // An import that waits for a pipe must still notice an interruption.
         let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
@@ -153,53 +159,6 @@ fn scan(
     Ok(scanner)
 }
 
-fn unpack(
-    volume: &Volume,
-    path: &[u8],
-    (read, spool): (&Archive, Spool),
-    unpacking: Unpacking,
-    sender: Sender,
-    progress: Progress<'_>,
-) -> Result<ImportedTree> {
-    let tree = if unpacking == Unpacking::Car { Ok(Tree::as_car(read)) } else { Tree::of(read) };
-    let (tree, names) = match validate_tree(tree.map_err(archive_error)?, progress) {
-        Err(ArchiveError::Unusable(_)) if unpacking == Unpacking::FilesIfPossible => {
-            validate_tree(Tree::as_car(read), progress)
-        }
-        validated => validated,
-    }
-    .map_err(archive_error)?;
-    // Block garbage collection: the blocks are unreferenced until the tree is grafted.
-    let _hold = volume.store.hold();
-    store_blocks(volume, read, progress)?;
-    let car_files = store_block_files(volume, &tree)?;
-    // The closure owns the tree, whose files must be dropped before the spool.
-    let (nodes, path) =
-        create_atomically(volume, None, path, spool, move |builder, destination| {
-            create_tree(volume, destination, builder, (&tree, names), sender, progress)
-        })?;
-    let cid = read.wide_roots().first().map(ToString::to_string);
-    Ok(ImportedTree { path, cid, nodes, blocks: read.blocks(), car_files })
-}
-
-/// Stores the blocks that the tree's block files add, and returns the number of CAR files.
-fn store_block_files(volume: &Volume, tree: &Tree<'_>) -> Result<u64> {
-    let (mut batch, mut bytes, mut last) = (Vec::new(), 0, PackTicket::default());
-    let mut sink = |cid, data: bytes::Bytes| {
-        bytes += size_of::<Block>() + data.len();
-        batch.push(Block { cid, data });
-        if bytes >= IMPORT_BATCH {
-            let appended = volume.store.append(&std::mem::take(&mut batch));
-            (last, bytes) = (appended.map_err(|e| archive::io_error(&e))?.max(last), 0);
-        }
-        Ok(())
-    };
-    tree.walk(None, Some(&mut sink), &mut |_| Ok(0)).map_err(archive_error)?;
-    let last = volume.store.append(&batch).map_err(failed)?.max(last);
-    volume.store.sync(last).map_err(failed)?;
-    Ok(tree.car_files())
-}
-
 /// Walks the tree without creating it, to find invalid entries before anything is stored. Returns
 /// the number of entries.
 fn validate_tree<'t>(
@@ -219,65 +178,181 @@ fn validate_tree<'t>(
     walked.map(|_| (tree, done))
 }
 
-fn store_blocks(volume: &Volume, read: &Archive, progress: Progress<'_>) -> Result<()> {
-    let (mut ids, mut done, total) = (read.reached(), 0, Some(read.blocks()));
-    let load = || {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while bytes < IMPORT_BATCH
-            && let Some(cid) = ids.next()
-        {
-            // Blocks of other codecs are stored only as the leaves of block files.
-            if ![cid::RAW, cid::DAG_PB].contains(&cid.codec()) {
-                continue;
+/// The import of an archive that has been read.
+struct Job<'j> {
+    volume: &'j Volume,
+    archive: &'j Archive,
+    sender: Sender,
+    interruption: Interruption,
+}
+
+impl Job<'_> {
+    fn unpack(
+        &self,
+        path: &[u8],
+        spool: Spool,
+        unpacking: Unpacking,
+        progress: Progress<'_>,
+    ) -> Result<ImportedTree> {
+        let archive = self.archive;
+        let tree =
+            if unpacking == Unpacking::Car { Ok(Tree::as_car(archive)) } else { Tree::of(archive) };
+        let (tree, names) = match validate_tree(tree.map_err(archive_error)?, progress) {
+            Err(ArchiveError::Unusable(_)) if unpacking == Unpacking::FilesIfPossible => {
+                validate_tree(Tree::as_car(archive), progress)
             }
-            let data = read.load(&cid).map_err(archive_error)?;
-            bytes += size_of::<Block>() + data.len();
-            batch.push(Block { cid, data });
+            validated => validated,
         }
-        progress(ProgressReport { what: "blocks stored".into(), done, total });
-        done += batch.len() as u64;
-        Ok((!batch.is_empty()).then_some(batch))
-    };
-    let mut last = PackTicket::default();
-    let append = |batch: Vec<Block>| {
-        last = volume.store.append(&batch).map_err(failed)?.max(last);
-        Ok(())
-    };
-    pipeline(load, append, failed)?;
-    volume.store.sync(last).map_err(failed)
+        .map_err(archive_error)?;
+
+        // The closure owns the tree, whose files must be dropped before the spool.
+        let (imported, path) =
+            create_atomically(self.volume, None, path, spool, move |making, top| {
+                let intake = &RefCell::new(Intake::new(self.volume, making, &self.interruption));
+                let meter = Meter { progress, files: 0, total_files: names, bytes: 0, archive };
+                let damaged = Problems::default();
+                Builder { job: self, making, intake, top, meter, nodes: 0, damaged }.build(&tree)
+            })?;
+        Ok(ImportedTree { path, ..imported })
+    }
+}
+
+/// Reports the progress of creating a tree.
+struct Meter<'m, 'p> {
+    progress: Progress<'p>,
+    archive: &'m Archive,
+    files: u64,
+    total_files: u64,
+    bytes: u64,
+}
+
+impl Meter<'_, '_> {
+    fn count_file(&mut self) {
+        if self.files.is_multiple_of(PROGRESS_EVERY) {
+            let total = Some(self.total_files);
+            (self.progress)(ProgressReport { what: "files".into(), done: self.files, total });
+        }
+        self.files += 1;
+    }
+
+    /// Only large files are worth a report of their own.
+    fn count_bytes(&mut self, len: usize, is_large_file: bool) {
+        let total = self.archive.report().bytes;
+        // A block that several files share may be loaded for each.
+        self.bytes = total.min(self.bytes + len as u64);
+        if is_large_file {
+            let what = "bytes stored".into();
+            (self.progress)(ProgressReport { what, done: self.bytes, total: Some(total) });
+        }
+    }
+}
+
+/// Creates the tree of an archive.
+struct Builder<'b, 'i, 'p> {
+    job: &'b Job<'b>,
+    making: &'b Making,
+    intake: &'b RefCell<Intake<'i>>,
+    /// The directory and the hidden name of the top.
+    top: (Ino, &'b Name),
+    meter: Meter<'b, 'p>,
+    nodes: u64,
+    damaged: Problems,
 }
 
 fn graft_content(ImportContent { link, blocks, profile }: ImportContent) -> GraftContent {
     GraftContent { link, blocks, profile }
 }
 
-/// Creates the tree, which has `names` entries. Returns the number of inodes created.
-fn create_tree(
-    volume: &Volume,
-    (parent, hidden): (Ino, &Name),
-    builder: &Making,
-    (tree, names): (&Tree<'_>, u64),
-    sender: Sender,
-    progress: Progress<'_>,
-) -> Result<u64> {
-    let now = volume.clock.now();
-    let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let make = |at: Ino, name: &Name, mut node: ImportNode| {
-        if sender == Sender::Remote {
+fn cannot_import(error: VfsError) -> Error {
+    vfs_failure(error, "import")
+}
+
+impl Builder<'_, '_, '_> {
+    fn build(mut self, tree: &Tree<'_>) -> Result<ImportedTree> {
+        let intake = self.intake;
+        // The errors of the callbacks only stop the walk; `failure` is the one reported.
+        let failure = RefCell::new(None);
+        let stop = |error: Error| archive::io_error(failure.borrow_mut().insert(error));
+
+        let mut add_block = |cid, data| intake.borrow_mut().add(Block { cid, data }).map_err(stop);
+        let mut execute = |step| self.execute(step).map_err(|error| stop(error).into());
+        let walked = tree.walk(None, Some(&mut add_block), &mut execute);
+        failure.into_inner().map_or(Ok(()), Err)?;
+        let notes = walked.map_err(archive_error)?;
+        intake.borrow_mut().flush()?;
+
+        let archive = self.job.archive;
+        Ok(ImportedTree {
+            path: String::new(),
+            // A tree with gaps has another CID.
+            cid: (archive.wide_roots().first().map(ToString::to_string))
+                .filter(|_| self.damaged.count == 0),
+            nodes: self.nodes,
+            blocks: archive.blocks(),
+            car_files: tree.car_files(),
+            damaged: self.damaged,
+            warnings: archive.warning().into_iter().chain(notes).collect(),
+            waits: None,
+        })
+    }
+
+    fn execute(&mut self, step: Step) -> Result<u64> {
+        let vfs = &self.job.volume.vfs;
+        if step.is_entry() {
+            self.meter.count_file();
+        }
+
+        match step {
+            Step::Make { place: Some((parent, name)), node, .. } => {
+                return self.make(Ino(parent), &name, node);
+            }
+            Step::Make { place: None, node, .. } => {
+                let (parent, hidden) = self.top;
+                return self
+                    .make(parent, hidden, node)
+                    .inspect(|_| vfs.names_changed_behind(parent));
+            }
+            Step::Link { parent, name, node, .. } => {
+                vfs.link(Ino(node), Ino(parent), &name).map_err(cannot_import)?;
+            }
+            Step::Origin { node, origin, blocks: Some(blocks) } => {
+                let role = Role::DirectoryNodes(origin);
+                self.intake.borrow_mut().attach(Ino(node), graft_content(blocks), role)?;
+            }
+            Step::Origin { node, origin, blocks: None } => {
+                self.making.set_origin(Ino(node), &origin, None).map_err(cannot_import)?;
+            }
+            // Adding entries has changed the directory's times.
+            Step::Filled { node, atime, mtime } => {
+                let times = SetAttributes { atime, mtime, ..SetAttributes::default() };
+                vfs.set_times(Ino(node), &times).map_err(cannot_import)?;
+            }
+            Step::Lost { path, reason } => self.damaged.add(&path.to_bytes(), reason),
+        }
+        Ok(0)
+    }
+
+    /// Creates an inode, and returns its number.
+    fn make(&mut self, parent: Ino, name: &Name, mut node: ImportNode) -> Result<u64> {
+        if self.job.sender == Sender::Remote {
             disarm(&mut node);
         }
-        let directory = node.kind == FileKind::Directory;
+        let usual_mode = match node.kind {
+            FileKind::Directory => 0o755,
+            FileKind::Symlink => 0o777,
+            _ => 0o644,
+        };
         let new = NewNode {
             kind: node.kind,
-            mode: node.mode.unwrap_or(if directory { 0o755 } else { 0o644 }),
+            mode: node.mode.unwrap_or(usual_mode),
             umask: None,
-            uid: node.uid.unwrap_or(owner.0),
-            gid: node.gid.unwrap_or(owner.1),
+            uid: node.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
+            gid: node.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
             rdev: node.rdev,
             target: node.target,
-            now,
+            now: self.job.volume.clock.now(),
         };
-        let times = SetAttributes {
+        let attributes = SetAttributes {
             mode: node.mode,
             uid: node.uid,
             gid: node.gid,
@@ -286,40 +361,30 @@ fn create_tree(
             btime: node.btime,
             ..SetAttributes::default()
         };
-        let content = node.content.map(graft_content);
-        builder.graft(at, name, &new, &times, &node.xattrs, content).map(|ino| ino.0)
-    };
-    let (mut done, mut nodes, mut failure) = (0u64, 0, None);
-    let walked = tree.walk(None, Some(&mut |_, _| Ok(())), &mut |step| {
-        if step.is_entry() {
-            if done.is_multiple_of(PROGRESS_EVERY) {
-                progress(ProgressReport { what: "files".into(), done, total: Some(names) });
-            }
-            done += 1;
+
+        let grafted = self.making.graft(parent, name, &new, &attributes, &node.xattrs, None);
+        let ino = grafted.map_err(cannot_import)?;
+        self.nodes += 1;
+        if let Some(content) = node.content {
+            self.fill(ino, content, Role::Data(attributes))?;
         }
-        nodes += u64::from(matches!(step, Step::Make { .. }));
-        let made = match step {
-            Step::Make { place: Some((at, name)), node } => make(Ino(at), &name, node),
-            Step::Make { place: None, node } => {
-                make(parent, hidden, node).inspect(|_| volume.vfs.names_changed_behind(parent))
-            }
-            Step::Link { parent, name, node } => {
-                volume.vfs.link(Ino(node), Ino(parent), &name).map(|_| node)
-            }
-            Step::Origin { node, origin, blocks } => {
-                builder.set_origin(Ino(node), &origin, blocks.map(graft_content)).map(|()| node)
-            }
-            // Adding entries has changed the directory's times.
-            Step::Filled { node, atime, mtime } => {
-                let times = SetAttributes { atime, mtime, ..SetAttributes::default() };
-                volume.vfs.set_times(Ino(node), &times).map(|()| node)
-            }
+        Ok(ino.0)
+    }
+
+    fn fill(&mut self, ino: Ino, content: ImportContent, role: Role) -> Result<()> {
+        let archive = self.job.archive;
+        let mut intake = self.intake.borrow_mut();
+        if !archive.has(&content.link.cid) {
+            // It is a CAR file, whose blocks the walk has added.
+            return intake.attach(ino, graft_content(content), role);
+        }
+
+        let mut load = |id: &Cid| {
+            let block = archive.load_node(id)?;
+            self.meter.count_bytes(block.len(), content.blocks > 1);
+            Ok(block)
         };
-        made.map_err(|error| {
-            // This error only stops the walk; `failure` is the one reported.
-            failure = Some(vfs_failure(error, "import"));
-            ArchiveError::Io(std::io::ErrorKind::Other.into())
-        })
-    });
-    failure.map_or_else(|| walked.map(|_| nodes).map_err(archive_error), Err)
+        let copied = intake.copy(ino, &content.link.cid, role, &mut load)?;
+        copied.map_err(|error| archive_error(error.into()))
+    }
 }

@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use data_encoding::BASE64;
 
 use super::create::known_location;
+use super::intake::{Intake, Role, await_copies};
+use super::interruption::Interruption;
 use super::target::Job;
 use super::transfer::{create_atomically, resolve_new_entry};
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -14,67 +16,20 @@ use crate::archive::backup::Progress;
 use crate::archive::backup::browse::{Browser, Visit, Walk};
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::manifest::Entry;
-use crate::content::{ContentError, inline_block, measure_file, unescape_name};
+use crate::content::unescape_name;
 use crate::metadata::{NewNode, QuotaLimits, SetAttributes, overriding_flags};
 use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
-use crate::store::PackTicket;
-use crate::types::error::{Result, failed};
-use crate::types::{Block, Cid, FileKind, Ino, Name, acl, printable, printable_path};
-use crate::vfs::{GraftContent, Making, VfsError};
+use crate::types::error::{Error, Result, failed};
+use crate::types::{Cid, FileKind, Ino, Name, acl, printable, printable_path};
+use crate::vfs::{Making, VfsError};
 use crate::volume::Volume;
 use crate::volume::spool::Spool;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ImportBackup>()];
 
-/// Size in bytes of each batch of blocks that is appended to the store.
-const BATCH_BYTES: usize = 4 << 20;
-
-fn store_failure(error: impl std::fmt::Display) -> BackupError {
-    BackupError::Failed(format!("cannot use the local store: {error}"))
-}
-
-fn store_blocks(
-    volume: &Volume,
-    browser: &mut Browser<'_>,
-    top: &Entry,
-    progress: Progress<'_>,
-) -> Result<(), BackupError> {
-    let (mut batch, mut bytes, mut last) = (Vec::new(), 0, PackTicket::default());
-    let mut sink = |block: Block| {
-        bytes += size_of::<Block>() + block.data.len();
-        batch.push(block);
-        if bytes >= BATCH_BYTES {
-            last =
-                volume.store.append(&std::mem::take(&mut batch)).map_err(store_failure)?.max(last);
-            bytes = 0;
-        }
-        Ok(())
-    };
-    browser.read_blocks(top, &mut sink, progress)?;
-    let last = volume.store.append(&batch).map_err(store_failure)?.max(last);
-    volume.store.sync(last).map_err(store_failure)
-}
-
-/// Measures a file in the local store. Fails with `Damaged` if a block is absent.
-fn content_of(volume: &Volume, entry: &Entry) -> Result<GraftContent, BackupError> {
-    let absent = |id: &Cid| BackupError::Damaged(format!("block {id} is in no intact part"));
-    let mut load = |id: &Cid| -> Result<_, ContentError> {
-        let stored = inline_block(id).map_or_else(|| volume.store.get(id), |data| Ok(Some(data)));
-        Ok(stored.map_err(store_failure)?.ok_or_else(|| absent(id))?)
-    };
-    let mut len = |id: &Cid| -> Result<u64, ContentError> {
-        if let Some(data) = inline_block(id) {
-            return Ok(data.len() as u64);
-        }
-        Ok(volume.store.locate(id).map_err(store_failure)?.ok_or_else(|| absent(id))?.len.into())
-    };
-    let found = measure_file(&entry.node_cid()?, &mut load, &mut len)?;
-    let profile = match found.profile.map(|profile| profile.name) {
-        Some(name) if name == volume.identity.profile => "",
-        name => name.unwrap_or("foreign"),
-    };
-    Ok(GraftContent { link: found.link, blocks: found.blocks, profile: profile.to_owned() })
+fn volume_failure(error: Error) -> BackupError {
+    BackupError::Failed(error.to_string())
 }
 
 fn attributes_of(entry: &Entry) -> SetAttributes {
@@ -88,10 +43,13 @@ fn attributes_of(entry: &Entry) -> SetAttributes {
     }
 }
 
-/// Creates the names of a backup whose blocks are stored.
-struct Builder<'b> {
+/// Creates the tree of a backup.
+struct Builder<'b, 't> {
     volume: &'b Volume,
     making: &'b Making,
+    intake: Intake<'b>,
+    browser: &'b mut Browser<'t>,
+    loaded_bytes: u64,
     report: &'b mut ImportedBackup,
     /// The new inode of each hard-linked one.
     links: HashMap<u64, Ino>,
@@ -99,9 +57,32 @@ struct Builder<'b> {
     quotas: Vec<(Vec<u8>, Ino, String)>,
 }
 
-impl Builder<'_> {
+impl Builder<'_, '_> {
+    /// Copies the blocks of `file` for an inode. Fails with `Damaged` if the backup lacks one.
+    fn copy(
+        &mut self,
+        ino: Ino,
+        file: &Entry,
+        role: Role,
+        progress: Progress<'_>,
+    ) -> Result<(), BackupError> {
+        let mut load = |id: &Cid| {
+            let block = self.browser.load(id)?;
+            self.loaded_bytes += block.len() as u64;
+            progress("bytes restored", self.loaded_bytes, None)?;
+            Ok(block)
+        };
+        Ok(self.intake.copy(ino, &file.node_cid()?, role, &mut load).map_err(volume_failure)??)
+    }
+
     /// Creates one name. Fails with `Damaged` if the backup cannot supply it.
-    fn add(&mut self, place: (Ino, &Name), entry: &Entry, path: &[u8]) -> Result<Ino, BackupError> {
+    fn add(
+        &mut self,
+        place: (Ino, &Name),
+        entry: &Entry,
+        path: &[u8],
+        progress: Progress<'_>,
+    ) -> Result<Ino, BackupError> {
         let fail =
             |error: VfsError| BackupError::Failed(format!("{}: {error}", printable_path(path)));
         let (volume, (parent, name)) = (self.volume, place);
@@ -110,8 +91,6 @@ impl Builder<'_> {
                 .map(|_| *known)
                 .map_err(fail);
         }
-        let has_content = entry.kind == FileKind::File && entry.size > 0;
-        let content = has_content.then(|| content_of(volume, entry)).transpose()?;
         let mut xattrs = Vec::new();
         for (name, value) in &entry.xattrs {
             let value = BASE64.decode(value.as_bytes());
@@ -142,17 +121,24 @@ impl Builder<'_> {
             let reason = format!("cannot set the policy `{}`: {error}", printable(&entry.policy));
             self.report.warnings.add(path, reason);
         }
-        if let Some(content) = &content {
-            self.making.fill(ino, content, &attributes).map_err(fail)?;
+        if entry.kind == FileKind::File
+            && entry.size > 0
+            && let Err(error) = self.copy(ino, entry, Role::Data(attributes), progress)
+        {
+            overriding_flags(|| volume.remove_tree(parent, name)).map_err(volume_failure)?;
+            return Err(error);
         }
-        if let Some(origin) = &entry.origin {
-            let blocks = entry.data().filter(|_| entry.kind == FileKind::Directory);
-            match catch_damage(blocks.map(|file| content_of(volume, &file)).transpose())? {
-                Ok(blocks) => self.making.set_origin(ino, origin, blocks).map_err(fail)?,
-                Err(reason) => {
+
+        let block_file = entry.data().filter(|_| entry.kind == FileKind::Directory);
+        match (entry.origin.clone(), block_file) {
+            (Some(origin), Some(file)) => {
+                let copied = self.copy(ino, &file, Role::DirectoryNodes(origin), progress);
+                if let Err(reason) = catch_damage(copied)? {
                     self.report.warnings.add(path, format_args!("it gets a new CID: {reason}"));
                 }
             }
+            (Some(origin), None) => self.making.set_origin(ino, &origin, None).map_err(fail)?,
+            (None, _) => {}
         }
         self.links.extend(entry.link.map(|link| (link, ino)));
         Ok(ino)
@@ -172,19 +158,18 @@ impl Builder<'_> {
 
     fn build(
         &mut self,
-        browser: &mut Browser<'_>,
         mut walk: Walk,
         (top_parent, top_name): (Ino, &Name),
         progress: Progress<'_>,
     ) -> Result<(), BackupError> {
         let (mut parent, mut ancestors) = (top_parent, Vec::new());
-        while let Some(visit) = walk.step(browser)? {
-            progress("files created", self.report.files, None)?;
+        while let Some(visit) = walk.step(self.browser)? {
+            progress("bytes restored", self.loaded_bytes, None)?;
             match visit {
                 Visit::Entry(name, entry) => {
                     let place = (parent, name.as_ref().unwrap_or(top_name));
                     let is_directory = entry.kind == FileKind::Directory;
-                    match catch_damage(self.add(place, &entry, &walk.path))? {
+                    match catch_damage(self.add(place, &entry, &walk.path, progress))? {
                         Ok(ino) if is_directory => {
                             ancestors.push(std::mem::replace(&mut parent, ino));
                         }
@@ -207,7 +192,7 @@ impl Builder<'_> {
                 }
             }
         }
-        Ok(())
+        self.intake.flush().map_err(volume_failure)
     }
 }
 
@@ -223,24 +208,29 @@ impl Operation for ImportBackup {
         resolve_new_entry(volume, &to)?;
         let mut browser = Browser::open(&target)?;
         let top = browser.find(&manifest, &self.path)?;
-        // Block garbage collection: the blocks are unreferenced until the tree is grafted.
-        let hold = volume.store.hold();
-        job.run("the restore", |progress| store_blocks(volume, &mut browser, &top, progress))?;
+        job.run("the restore", |progress| browser.expect_files(&top, progress))?;
+
         let mut report = ImportedBackup { id: manifest.id, ..ImportedBackup::default() };
         let spool = Spool::new(&volume.dir).map_err(failed)?;
+        let interruption = Interruption::of_client(volume, job.client);
         let (quotas, path) =
             create_atomically(volume, job.mountpoint, &to, spool, |making, place| {
-                let links = HashMap::new();
-                let quotas = Vec::new();
-                let report = &mut report;
-                let mut builder = Builder { volume, making, report, links, quotas };
+                let mut builder = Builder {
+                    volume,
+                    making,
+                    intake: Intake::new(volume, making, &interruption),
+                    browser: &mut browser,
+                    loaded_bytes: 0,
+                    report: &mut report,
+                    links: HashMap::new(),
+                    quotas: Vec::new(),
+                };
                 let walk = Walk::new(&self.path, top);
-                job.run("the restore", |progress| {
-                    builder.build(&mut browser, walk, place, progress)
-                })?;
+                job.run("the restore", |progress| builder.build(walk, place, progress))?;
                 Ok(builder.quotas)
             })?;
-        drop((hold, browser));
+        drop(browser);
+
         report.path = format!("/{}", path.trim_matches('/'));
         for (path, ino, limits) in quotas {
             let set = limits
@@ -250,6 +240,9 @@ impl Operation for ImportBackup {
             if let Err(error) = set {
                 report.warnings.add(&path, format_args!("cannot set the quota: {error}"));
             }
+        }
+        if let Some(shortage) = await_copies(volume, &to, job.progress)? {
+            report.warnings.add(&self.path, shortage);
         }
         if let Some(id) = backend.filter(|id| !id.is_local()) {
             let placed = replicate_to(

@@ -3,10 +3,13 @@
 pub(crate) mod car_import;
 pub(crate) mod create;
 pub(crate) mod folders;
+pub(crate) mod graft;
 pub(crate) mod import;
+mod intake;
 pub(crate) mod interruption;
 pub(crate) mod locks;
 pub(crate) mod log;
 pub(crate) mod remote;
 pub(crate) mod target;
 pub(crate) mod transfer;
+mod unreadable;

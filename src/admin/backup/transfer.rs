@@ -1,10 +1,12 @@
 //! Exports CAR archives and Filecoin pieces, and creates trees atomically for the imports.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use super::interruption::Interruption;
+use super::unreadable::{Unreadable, path_of_block, read_all};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::pieces::write::{check_piece_size, write_pieces};
@@ -16,8 +18,8 @@ use crate::protocol::operations::archive::{
     Export, ExportBackend, ExportPieces, ExportedBackend, ExportedPieces, ExportedTree, Import,
 };
 use crate::runtime::{Streamed, failpoint};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid};
+use crate::types::error::{Error, ErrorCode, Result, damaged, failed, not_found, usage};
+use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid, printable_path};
 use crate::vfs::{Cut, HIDDEN, Making};
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
@@ -41,7 +43,7 @@ pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/fd/{fd}"))
 }
 
-pub(super) fn client_output(pid: i32, fd: i32) -> Result<File> {
+pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
     let opened = File::options().write(true).open(client_path(pid, fd));
     opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }
@@ -61,14 +63,26 @@ pub(super) fn archive_error(error: ArchiveError) -> Error {
 
 impl Operation for Export {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedTree> {
-        let Self { path, fd, version, metadata } = self;
+        let Self { path, fd, version, metadata, salvage } = self;
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
-        let (cut, top) = cut_of(volume, ino, &display_path)?;
+        let fail = |error| vfs_failure(error, &display_path);
+        let cut = volume.vfs.cuts.cut(ino).map_err(fail)?;
+        let mut unreadable = Unreadable::default();
+        if salvage {
+            let interruption = Interruption::of_client(volume, client);
+            unreadable = read_all(volume, &cut.view, ino, &interruption, progress)?;
+        }
+        let is_file = cut.view.inode(ino).map_err(failed)?.kind != FileKind::Directory;
+        if let Some(problem) = unreadable.paths.first.first().filter(|_| is_file) {
+            return Err(damaged(format!("{display_path}: {}", problem.reason)));
+        }
+
+        let top = volume.vfs.cids.cid_without(&cut, ino, &unreadable.inodes).map_err(fail)?;
         let mut roots = vec![top];
         let mut unrestored_rules = 0;
         if metadata {
-            let rows = subtree_rows(&cut.view, ino).map_err(failed)?;
+            let rows = subtree_rows(&cut.view, ino, &unreadable.inodes).map_err(failed)?;
             unrestored_rules = count_rules(&cut.view, &rows)?;
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let (root, blocks) =
@@ -77,7 +91,12 @@ impl Operation for Export {
             roots.push(root.into());
         }
         let _hold = cut.into_hold();
-        let report = write(volume, &roots, out, version, progress)?;
+        let mut failed_block = None;
+        let written = write(volume, &roots, out, version, &mut failed_block, progress);
+        let report = written.map_err(|error| match failed_block {
+            Some(id) => name_unreadable_file(volume, ino, &id, error),
+            None => error,
+        })?;
         Ok(ExportedTree {
             path: display_path,
             cid: top.to_string(),
@@ -86,8 +105,23 @@ impl Operation for Export {
             bytes: report.bytes,
             car_version: version,
             unrestored_rules,
+            damaged: unreadable.paths,
         })
     }
+}
+
+/// Adds to the `error` for the block `id` the file below `top` that it belongs to.
+fn name_unreadable_file(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Error {
+    let error = match path_of_block(volume, top, id) {
+        Ok(Some(path)) if path.is_empty() => return error,
+        Ok(Some(path)) => error.after(&format!("cannot read {}", printable_path(&path))),
+        Ok(None) => error,
+        Err(cause) => {
+            tracing::warn!(%cause, "cannot find the file of an unreadable block");
+            error
+        }
+    };
+    error.with_hint("--salvage exports the files that can be read, and names the others")
 }
 
 /// The root is a directory of files named by CID, split into subdirectories of
@@ -132,7 +166,7 @@ impl Operation for ExportBackend {
             subdirectories.push(DirectoryEntry { name, link: directory(volume, entries)? });
             directory(volume, subdirectories)?
         };
-        let report = write(volume, &[top.cid.into()], out, version, progress)?;
+        let report = write(volume, &[top.cid.into()], out, version, &mut None, progress)?;
         Ok(ExportedBackend {
             id: id.to_string(),
             cid: top.cid.to_string(),
@@ -195,20 +229,28 @@ fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link> {
     Ok(link)
 }
 
+/// Writes an archive. If a block cannot be read, `failed_block` is set to it.
 fn write(
     volume: &Volume,
     roots: &[WideCid],
     file: File,
     version: u8,
+    failed_block: &mut Option<Cid>,
     progress: Progress<'_>,
 ) -> Result<ExportReport> {
     let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
     let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
+    let mut load = |id: &Cid| {
+        blocks::fetch(volume, id).map_err(|error| {
+            *failed_block = Some(*id);
+            archive::io_error(&error)
+        })
+    };
     let report = archive::export_measured(
         &mut out,
         version,
         roots,
-        (&mut |id| blocks::fetch(volume, id).map_err(|e| archive::io_error(&e)), &mut prefetch),
+        (&mut load, &mut prefetch),
         &mut |written| {
             let (what, done, total) = match written.total_bytes {
                 Some(total) => ("bytes exported", written.bytes, total),
@@ -241,10 +283,14 @@ fn count_rules(view: &TreeView<'_>, rows: &[Change]) -> Result<u64> {
     Ok(count)
 }
 
-/// Returns the metadata rows of the subtree rooted at `top`.
-fn subtree_rows(view: &TreeView<'_>, top: Ino) -> Result<Vec<Change>, MetadataError> {
+/// Returns the metadata rows of the subtree rooted at `top`, without the files among `unreadable`.
+fn subtree_rows(
+    view: &TreeView<'_>,
+    top: Ino,
+    unreadable: &HashSet<Ino>,
+) -> Result<Vec<Change>, MetadataError> {
     let mut rows = Vec::new();
-    let mut seen = std::collections::HashSet::new();
+    let mut seen = HashSet::new();
     let mut stack = vec![top];
     while let Some(ino) = stack.pop() {
         if !seen.insert(ino) {
@@ -262,6 +308,9 @@ fn subtree_rows(view: &TreeView<'_>, top: Ino) -> Result<Vec<Change>, MetadataEr
                 let Some(page) = page.transpose()?.filter(|page| !page.is_empty()) else { break };
                 entries.extend(page);
             }
+            entries.retain(|(_, one)| {
+                one.kind == FileKind::Directory || !unreadable.contains(&one.ino)
+            });
             entries.sort_by_key(|(_, dentry)| dentry.cookie);
             for (name, dentry) in entries {
                 stack.push(dentry.ino);

@@ -7,10 +7,11 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::format::rfc3339;
 use crate::admin::status::summary::unsynced_message;
 use crate::admin::ticking::with_ticks;
+use crate::metadata::CopyState;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
-use crate::replication::{BackendStatus, Patience, WriteResult};
+use crate::replication::{BackendStatus, CopyStatus, Patience, WriteResult};
 use crate::types::error::{Result, failed};
 use crate::types::{ByteSize, FileKind, Ino};
 use crate::vfs::VfsError;
@@ -45,13 +46,18 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     let (ino, label) = resolve(volume, path)?;
     let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &label))?;
     let directory = info.inode.kind == FileKind::Directory;
+    let states = volume.replicator.copy_states();
     let copies = info
         .content
         .iter()
         .flat_map(|content| &content.copies)
         .map(|copy| InfoCopy {
             backend: copy.backend.to_string(),
-            state: copy.state,
+            // The released type has no such state.
+            state: match states.status(copy) {
+                Some(CopyStatus::Stale) => CopyState::Claimed,
+                _ => copy.state,
+            },
             time: rfc3339(copy.at),
             method: copy.method,
         })

@@ -7,6 +7,6 @@ mod in_place;
 mod last_state;
 pub(crate) mod preview;
 pub(crate) mod restore;
-mod select;
+pub(super) mod select;
 pub(super) mod sources;
 pub(crate) mod versions;

@@ -22,7 +22,7 @@ enum Source {
 }
 
 /// A state of the tree that can be read.
-pub(super) struct State {
+pub(in crate::admin) struct State {
     pub name: String,
     pub time: Timestamp,
     source: Source,

@@ -9,7 +9,7 @@ use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, credentials_of, settings};
 use crate::archive::backup::create::Options;
 use crate::archive::backup::manifest::Problems;
-use crate::archive::backup::patterns::Patterns;
+use crate::archive::backup::patterns::{Patterns, SourcePaths};
 use crate::archive::backup::prune::{Pruning, ScheduleScope, prune};
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::retention::Retention;
@@ -103,9 +103,12 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     }
     spec.check_encryption().map_err(usage)?;
     let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
+    let in_mount = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
+    let from_file = from_file.transpose()?.unwrap_or_default();
+    let from_file = Patterns::of_lines(from_file, &SourcePaths::exactly(in_mount));
     let options = Options {
         schedule: Some(spec.name.clone()),
-        exclude: [from_file.transpose()?.unwrap_or_default(), spec.exclude.clone()].concat(),
+        exclude: [from_file, spec.exclude.clone()].concat(),
         exclude_caches: spec.exclude_caches,
         compression: spec.compress.unwrap_or(Compression::Zstd),
         unless_same_as: done.backup.clone(),

@@ -54,7 +54,7 @@ pub(super) async fn export(
     caller.need_all_files()?;
     check(version)?;
     let path = path.into_bytes();
-    archive(&provider, "export", |fd| Export { path, fd, version, metadata }).await
+    archive(&provider, "export", |fd| Export { path, fd, version, metadata, salvage: false }).await
 }
 
 /// The destination of an import.

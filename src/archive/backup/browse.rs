@@ -2,7 +2,7 @@
 
 pub(crate) mod download;
 
-use rusqlite::params;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -12,11 +12,11 @@ use super::heads::Head;
 use super::index::Index;
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, join};
-use super::reader::{Listing, Piece, Reader};
+use super::reader::blocks::OrderedBlocks;
+use super::reader::{Listing, Reader};
 use super::repository::Repository;
-use crate::content::inline_block;
 use crate::types::input::time::rfc3339;
-use crate::types::{Block, FileKind, Name, cid, path_in_url, printable_path};
+use crate::types::{Cid, FileKind, Name, path_in_url, printable_path};
 
 /// A backup as it is listed. A damaged one has only its ID and the reason.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
@@ -167,13 +167,15 @@ impl Walk {
 /// Read access to the backups of a target, which keeps them from being pruned.
 pub(crate) struct Browser<'t> {
     reader: Reader<'t>,
+    blocks: OrderedBlocks,
     _lock: Option<Lock<'t>>,
 }
 
 impl<'t> Browser<'t> {
     pub fn open(target: &'t Repository) -> Result<Self> {
         let lock = Lock::for_reading(target.store.as_ref())?;
-        Ok(Self { reader: Reader::new(target, Index::load(target, None, false)?)?, _lock: lock })
+        let reader = Reader::new(target, Index::load(target, None, false)?)?;
+        Ok(Self { blocks: OrderedBlocks::new(&reader)?, reader, _lock: lock })
     }
 
     /// Returns the entry at a path, which has no leading or trailing slash.
@@ -216,54 +218,22 @@ impl<'t> Browser<'t> {
         Ok(page)
     }
 
-    /// Passes each intact block of the files at or below `top` to `sink`, reading each part once.
-    /// Damage is not reported: the blocks that it affects are left out.
-    pub fn read_blocks(
-        &mut self,
-        top: &Entry,
-        sink: &mut dyn FnMut(Block) -> Result<()>,
-        progress: Progress<'_>,
-    ) -> Result<()> {
-        self.reader.index.db.execute_batch(
-            "CREATE TABLE wanted (cid BLOB PRIMARY KEY) WITHOUT ROWID;
-             CREATE INDEX blocks_by_part ON blocks (part);",
-        )?;
-        let (mut walk, mut files) = (Walk::new(b"", top.clone()), 0);
+    /// Announces that the files at or below `top` are going to be loaded, in the order of a [`Walk`].
+    pub fn expect_files(&mut self, top: &Entry, progress: Progress<'_>) -> Result<()> {
+        let mut walk = Walk::new(b"", top.clone());
+        let mut files = 0;
         while let Some(visit) = walk.step(self)? {
-            let Visit::Entry(_, entry) = visit else { continue };
-            let Some(entry) = entry.data() else { continue };
-            files += 1;
-            progress("files listed", files, None)?;
-            let mut want =
-                |index: &Index, (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. })| {
-                    if inline_block(&cid).is_none() {
-                        let sql = "INSERT OR IGNORE INTO wanted VALUES (?)";
-                        index.db.prepare_cached(sql)?.execute([cid::bytes(&cid)])?;
-                    }
-                    Ok(())
-                };
-            let listed =
-                entry.node_cid().and_then(|id| self.reader.pieces(id, entry.size, &mut want));
-            if let Err(reason) = catch_damage(listed)? {
-                tracing::debug!(reason, "a file of a backup lacks blocks");
+            if let Visit::Entry(_, entry) = visit {
+                files += 1;
+                progress("files listed", files, None)?;
+                self.blocks.expect(&mut self.reader, &entry)?;
             }
-        }
-        let mut bytes = 0;
-        for part in 0..self.reader.index.parts.len() {
-            let needed = "SELECT 1 FROM blocks JOIN wanted USING (cid) WHERE part = ?";
-            if !self.reader.index.db.prepare_cached(needed)?.exists(params![part as u32])? {
-                continue;
-            }
-            self.reader.read_part(part, &mut |index, block| {
-                let mut delete = index.db.prepare_cached("DELETE FROM wanted WHERE cid = ?")?;
-                if delete.execute([cid::bytes(&block.cid)])? == 0 {
-                    return Ok(());
-                }
-                bytes += block.data.len() as u64;
-                progress("bytes restored", bytes, None)?;
-                sink(block)
-            })?;
         }
         Ok(())
+    }
+
+    /// Returns a verified block. Fails with `Damaged` if no part has it intact.
+    pub fn load(&mut self, id: &Cid) -> Result<Bytes> {
+        self.blocks.load(&mut self.reader, id)
     }
 }

@@ -51,7 +51,7 @@ impl BackupError {
     }
 
     /// Returns a conversion that adds `path` to an I/O error.
-    pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
+    pub(in crate::archive) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         move |error| {
             let text = format!("{}: {error}", printable(&path.to_string_lossy()));
             Self::Io(io::Error::new(error.kind(), text))

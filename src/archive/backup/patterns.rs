@@ -2,16 +2,66 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::error::BackupError;
+use crate::types::input::encoding::decode_text;
 use crate::types::printable;
 
 /// The file that marks a directory as a cache, and what it must start with (bford.info/cachedir).
 pub(super) const CACHE_TAG: &[u8] = b"CACHEDIR.TAG";
 pub(super) const CACHE_SIGNATURE: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
+
+/// The ways in which a pattern may begin with the home directory.
+const HOME_PREFIXES: [&str; 3] = ["~/", "$HOME/", "${HOME}/"];
+
+/// The full paths of a directory that is backed up, by which patterns may name its files.
+pub(crate) struct SourcePaths(Vec<PathBuf>);
+
+impl SourcePaths {
+    /// Takes the directory as it was typed, and with its links resolved.
+    pub fn of(source: Option<&Path>) -> Self {
+        let spellings = |path: &Path| [std::path::absolute(path), path.canonicalize()];
+        Self::exactly(source.into_iter().flat_map(spellings).flatten())
+    }
+
+    /// Accesses no file, so the daemon can name its own mount.
+    pub fn exactly(paths: impl IntoIterator<Item = PathBuf>) -> Self {
+        let normal = paths.into_iter().map(|path| path.components().collect::<PathBuf>());
+        Self(normal.filter(|top| top.parent().is_some()).collect())
+    }
+
+    /// Returns a pattern that is a full path below the source, anchored at the top of the backup.
+    pub fn anchor(&self, line: &str) -> Option<String> {
+        let (negation, pattern) = line.strip_prefix('!').map_or(("", line), |rest| ("!", rest));
+        let in_home = HOME_PREFIXES.iter().find_map(|prefix| pattern.strip_prefix(prefix));
+        let full = match in_home {
+            Some(below) => std::env::home_dir()?.join(below).to_str()?.to_owned(),
+            None => pattern.to_owned(),
+        };
+
+        let below_top = |top: &PathBuf| full.strip_prefix(top.to_str()?);
+        let below = self.0.iter().filter_map(below_top).find(|below| below.starts_with('/'))?;
+        Some(format!("{negation}{below}"))
+    }
+
+    /// Returns whether a line looks like a full path, but one that is outside the source.
+    pub fn misses(&self, line: &str) -> bool {
+        if self.0.is_empty() || self.anchor(line).is_some() {
+            return false;
+        }
+        if HOME_PREFIXES.iter().any(|prefix| line.starts_with(prefix)) {
+            return true;
+        }
+        let Some((first, _)) = line.strip_prefix('/').and_then(|rest| rest.split_once('/')) else {
+            return false;
+        };
+        let has_first = |top: &Path| top.join(first).symlink_metadata().is_ok();
+        has_first(Path::new("/")) && !self.0.iter().any(|top| has_first(top))
+    }
+}
 
 pub(crate) struct Patterns(Gitignore);
 
@@ -30,13 +80,20 @@ impl Patterns {
 
     /// Returns the lines of a file of patterns.
     pub fn read_file(path: &Path) -> Result<Vec<String>, BackupError> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let bytes = std::fs::read(path).map_err(|error| error.to_string());
+        let text = bytes.and_then(|bytes| Ok(decode_text(&bytes)?)).map_err(|reason| {
             BackupError::Usage(format!(
-                "cannot read {}: {error}",
+                "cannot read {}: {reason}",
                 printable(&path.to_string_lossy())
             ))
         })?;
-        Ok(text.trim_start_matches('\u{feff}').lines().map(str::to_owned).collect())
+        Ok(text.lines().map(str::to_owned).collect())
+    }
+
+    /// Returns the patterns of a file's `lines`. A full path applies both as such and as it is written,
+    /// since a leading slash also stands for the top of the backup.
+    pub fn of_lines(lines: Vec<String>, source: &SourcePaths) -> Vec<String> {
+        lines.into_iter().flat_map(|line| [source.anchor(&line), Some(line)]).flatten().collect()
     }
 
     /// Returns whether a path, relative to the top of a backup, matches by itself.
@@ -48,6 +105,21 @@ impl Patterns {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn full_paths_are_anchored_at_the_top() {
+        let home = std::env::home_dir().unwrap();
+        let source = SourcePaths::exactly(["/srv/data/".into(), home.join("data")]);
+        for line in ["/srv/data/a/*", "~/data/a/*", "$HOME/data/a/*", "${HOME}/data/a/*"] {
+            assert_eq!(source.anchor(line).as_deref(), Some("/a/*"), "{line}");
+        }
+        assert_eq!(source.anchor("!/srv/data/a/").as_deref(), Some("!/a/"));
+        for line in ["/srv/database/a", "/a", "a", "~/other/a", "# /srv/data/a"] {
+            assert_eq!(source.anchor(line), None, "{line}");
+        }
+        assert!(source.misses("~/other/a") && source.misses("/usr/lib"));
+        assert!(!source.misses("/build") && !source.misses("*.o"));
+    }
 
     #[test]
     fn patterns_follow_gitignore() {

@@ -1,5 +1,7 @@
 //! Reads the trees of backups. A tree part is copied into the temporary database on first use.
 
+pub(super) mod blocks;
+
 use std::collections::{BTreeMap, HashSet};
 use std::io::{BufRead, BufReader, Read, Seek, Write};
 
@@ -11,7 +13,7 @@ use super::error::{BackupError, Result, catch_damage};
 use super::index::{Index, PartKind};
 use super::manifest::Entry;
 use super::repository::Repository;
-use crate::content::{Node, inline_block, parse_node, unescape_name};
+use crate::content::{Node, inline_block, parse_node, unescape_name, zeros_for};
 use crate::types::{Block, Cid, Name, cid};
 
 /// Size above which a listing moves to a temporary file.
@@ -27,6 +29,16 @@ pub(super) enum Piece {
     Loaded { cid: Cid, offset: u64, data: Bytes },
     /// A leaf that was not loaded.
     Leaf { cid: Cid, offset: u64, len: u64 },
+}
+
+impl Piece {
+    /// Returns the bytes of the file that the block holds itself.
+    pub fn range(&self) -> std::ops::Range<u64> {
+        match self {
+            Self::Loaded { offset, data, .. } => *offset..offset + data.len() as u64,
+            Self::Leaf { offset, len, .. } => *offset..offset + len,
+        }
+    }
 }
 
 /// The blocks of a file that are still to be visited, each with its offset, length and depth.
@@ -149,7 +161,8 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Visits the blocks of a file of `size` bytes in order, each node before its children.
+    /// Visits the blocks of a file of `size` bytes in order, each node before its children. A leaf
+    /// or subtree of zeros is visited only once, so a gap between the pieces is a hole.
     pub fn pieces(
         &mut self,
         root: Cid,
@@ -157,18 +170,33 @@ impl<'t> Reader<'t> {
         visit: &mut dyn FnMut(&Index, Piece) -> Result<()>,
     ) -> Result<()> {
         let mut walk = FileWalk::new(root, size);
-        while let Some(piece) = self.next_piece(&mut walk)? {
-            visit(&self.index, piece)?;
+        let mut seen_zeros = Vec::new();
+        while let Some(&(id, _, len, _)) = walk.0.last() {
+            if seen_zeros.contains(&(id, len)) {
+                walk.0.pop();
+                continue;
+            }
+            if id != root && zeros_for(&root).is_full_subtree(&id) {
+                seen_zeros.push((id, len));
+            }
+            if let Some(piece) = self.next_piece(&mut walk)? {
+                visit(&self.index, piece)?;
+            }
         }
         Ok(())
     }
 
-    /// Returns the next block in the order of [`Reader::pieces`].
+    /// Returns whether a block is a leaf, which is read only with the rest of its part.
+    pub fn is_in_data_part(&self, id: &Cid) -> Result<bool> {
+        let is_data = |number: &usize| self.index.parts[*number].kind == PartKind::Data;
+        Ok(self.index.holders(id)?.iter().any(is_data))
+    }
+
+    /// Returns the next block of a file, each node before its children.
     pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>> {
         let Some((cid, offset, len, depth)) = walk.0.pop() else { return Ok(None) };
-        let in_data_part = |number: &usize| self.index.parts[*number].kind == PartKind::Data;
         if inline_block(&cid).is_none()
-            && (cid.codec() == cid::RAW || self.index.holders(&cid)?.iter().any(in_data_part))
+            && (cid.codec() == cid::RAW || self.is_in_data_part(&cid)?)
         {
             return Ok(Some(Piece::Leaf { cid, offset, len }));
         }

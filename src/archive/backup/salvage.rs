@@ -8,16 +8,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 
-use bytes::Bytes;
-
 use super::codec::Compression;
 use super::error::Result;
 use crate::backends::AgePayload;
-use crate::types::cid::{self, Verdict};
-use crate::types::{Block, Cid};
+use crate::content::car::search::{MAX_SECTION, find_sections};
+use crate::types::Block;
 
-/// The length of a section with the largest block.
-const MAX_SECTION: usize = Block::MAX_LEN + 256;
 /// Decoding of a frame stops after this many bytes without a block, because the frame may be part
 /// of a file's content.
 const MAX_UNRECOGNISED: usize = 2 * MAX_SECTION;
@@ -71,41 +67,8 @@ impl Seek for Plaintext {
     }
 }
 
-/// Returns the block of the section at the start of `bytes` and the section's length, if it is one.
-fn section_at(bytes: &[u8]) -> Option<(Block, usize)> {
-    let head = bytes.iter().take(4).position(|byte| *byte < 0x80)? + 1;
-    let len = bytes[..head].iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
-    let mut data = bytes.get(head..head + len).filter(|rest| matches!(rest, [0x01 | 0x12, ..]))?;
-    let id = Cid::read_bytes(&mut data).ok().filter(|id| id.hash().digest().len() >= 20)?;
-    (data.len() <= Block::MAX_LEN && cid::verify(&id, data) == Verdict::Match)
-        .then(|| (Block { cid: id, data: Bytes::copy_from_slice(data) }, head + len))
-}
-
-/// Visits the intact sections anywhere in `input`. Returns whether it was read to its end.
-fn scan(mut input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool> {
-    let mut window = Vec::new();
-    let mut at = 0;
-    let mut skipped = 0;
-    let mut is_whole = None;
-    while skipped <= patience {
-        if is_whole.is_none() && window.len() - at < MAX_SECTION {
-            window.drain(..std::mem::take(&mut at));
-            is_whole = match input.by_ref().take(MAX_SECTION as u64).read_to_end(&mut window) {
-                Ok(MAX_SECTION) => None,
-                end => Some(end.is_ok()),
-            };
-        }
-        if at == window.len() {
-            return Ok(is_whole == Some(true));
-        }
-        if let Some((block, len)) = section_at(&window[at..]) {
-            visit(block)?;
-            (at, skipped) = (at + len, 0);
-        } else {
-            (at, skipped) = (at + 1, skipped + 1);
-        }
-    }
-    Ok(false)
+fn scan(input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool> {
+    find_sections(input, patience, &mut |found| visit(found.block))
 }
 
 /// Moves to the next occurrence of `magic`, whose first byte must not recur in it.

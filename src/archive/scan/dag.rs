@@ -77,7 +77,7 @@ impl<'a> DagScan<'a> {
         }
     }
 
-    pub fn run(mut self, roots: &[WideCid]) -> Result<DagStats, ArchiveError> {
+    pub fn run(mut self, roots: impl Iterator<Item = WideCid>) -> Result<DagStats, ArchiveError> {
         for root in roots {
             if let Some(block) = root.long_inline_block() {
                 self.block_table.insert_inline(&root.narrow(), 0, Bytes::copy_from_slice(block));
@@ -153,6 +153,7 @@ impl<'a> DagScan<'a> {
     }
 
     fn report_missing(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
+        self.dag_stats.may_lack_directory |= edge != Edge::Part && id.codec() == cid::DAG_PB;
         if !self.is_unreported(id) {
             return Ok(());
         }

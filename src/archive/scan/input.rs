@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Cursor, ErrorKind, Read};
+use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -28,6 +29,40 @@ impl Read for Interruptible<'_> {
                 read => return read,
             }
         }
+    }
+}
+
+/// Reads a file from `position` on. A sector that the disk cannot read appears as zeros.
+pub(super) struct PastBadSectors<'a> {
+    pub file: &'a File,
+    pub position: u64,
+    pub allowance: &'a Allowance,
+}
+
+pub(super) fn is_bad_sector(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EIO)
+}
+
+impl Read for PastBadSectors<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        const SECTOR: u64 = 4096;
+        self.allowance.proceed()?;
+
+        let count = match self.file.read_at(buf, self.position) {
+            Err(error) if is_bad_sector(&error) => {
+                let rest_of_file = self.file.metadata()?.len().saturating_sub(self.position);
+                let len = (SECTOR - self.position % SECTOR).min(rest_of_file);
+                let sector_len = buf.len().min(len as usize);
+                let sector = &mut buf[..sector_len];
+                if self.file.read_exact_at(sector, self.position).is_err() {
+                    sector.fill(0);
+                }
+                sector_len
+            }
+            read => read?,
+        };
+        self.position += count as u64;
+        Ok(count)
     }
 }
 

@@ -2,5 +2,6 @@
 
 pub(super) mod dag;
 pub(super) mod input;
+mod orphans;
 pub(super) mod sections;
 pub(super) mod spool;

@@ -1,17 +1,21 @@
 //! Reads the sections of one or more archives into one table of blocks.
 
 use std::collections::HashSet;
-use std::io::Read;
+use std::fs::File;
+use std::io::{Read, Seek};
 use std::path::Path;
+use std::sync::Arc;
 
 use super::dag::DagScan;
-use super::input::Decompressed;
+use super::input::{Decompressed, PastBadSectors, is_bad_sector};
+use super::orphans::find_orphans;
 use super::spool::{Rereadable, Spool};
 use crate::archive::block_index::BlockTable;
 use crate::archive::error::ArchiveError;
 use crate::archive::limits::{Allowance, DagStats};
 use crate::archive::pieces::descriptor::Descriptor;
-use crate::archive::report::{IndexState, Report};
+use crate::archive::report::{IndexState, Report, Tolerance};
+use crate::content::car::search::{FoundSection, find_sections};
 use crate::content::car::{
     self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
 };
@@ -41,6 +45,9 @@ pub(in crate::archive) struct Scanned {
     pub report: Report,
     pub dag_stats: DagStats,
     pub allowance: Allowance,
+    pub tolerance: Tolerance,
+    /// The subtrees that a lost directory may have held. Only [`Tolerance::Damage`] looks for them.
+    pub orphans: Vec<Cid>,
 }
 
 pub(crate) struct Scanner {
@@ -53,6 +60,7 @@ pub(crate) struct Scanner {
     block_table: BlockTable,
     report: Report,
     allowance: Allowance,
+    tolerance: Tolerance,
 }
 
 impl Scanner {
@@ -66,7 +74,18 @@ impl Scanner {
             block_table: BlockTable::default(),
             report: Report::default(),
             allowance: allowance.clone(),
+            tolerance: Tolerance::Nothing,
         }
+    }
+
+    pub fn tolerating(self, tolerance: Tolerance) -> Self {
+        Self { tolerance, ..self }
+    }
+
+    /// Copies the input that cannot be reread to an unlinked file in `dir`.
+    pub fn copying_to(mut self, dir: &Path) -> Self {
+        dir.clone_into(&mut self.spool.copy_dir);
+        self
     }
 
     /// Reads one archive, which may be compressed or padded. Damage after its header goes into the
@@ -77,10 +96,78 @@ impl Scanner {
         file: Option<Rereadable>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), ArchiveError> {
-        let input = Decompressed::open(input)?;
+        let mut input = Decompressed::open(input)?;
         let file = file.filter(|_| !input.is_compressed);
+        if self.tolerance != Tolerance::Damage {
+            return self.read_sections(&mut input, file, progress).map(drop);
+        }
+
+        // The search that follows damage goes back, so it needs a file.
+        let base = self.end;
+        let (opened, has_stopped) = if let Some(file) = file {
+            (file.open()?, self.read_sections(&mut input, Some(file), progress)?)
+        } else {
+            let copy = Arc::new(self.copy_what_decodes(&mut input)?);
+            let file = Rereadable::Open(Arc::clone(&copy));
+            let has_stopped = self.read_sections(&mut &*copy, Some(file), progress)?;
+            (copy, has_stopped)
+        };
+        if has_stopped { self.search_rest(&opened, base) } else { Ok(()) }
+    }
+
+    fn copy_what_decodes(&mut self, input: &mut Decompressed<'_>) -> Result<File, ArchiveError> {
+        let mut copy = tempfile::tempfile_in(&self.spool.copy_dir)?;
+        if let Err(error) = std::io::copy(input, &mut copy) {
+            match Decompressed::classify(error.into(), copy.stream_position()?) {
+                CarError::Io(error) => return Err(error.into()),
+                damage => self.report.fault = Some(Box::new(damage.into())),
+            }
+        }
+        copy.rewind()?;
+        Ok(copy)
+    }
+
+    /// Adds the intact sections that follow the first damaged one. Its length may be wrong, so
+    /// nothing says where the next one starts. The archive in `file` begins at offset `base`.
+    fn search_rest(&mut self, file: &File, base: u64) -> Result<(), ArchiveError> {
+        let start = self.end;
+        let Self { block_table, report, allowance, .. } = self;
+        let input = PastBadSectors { file, position: start - base, allowance };
+        let mut add = |FoundSection { block, offset, head_len }| {
+            if block_table.len() >= allowance.blocks {
+                return Err(allowance.too_many_blocks());
+            }
+            let len = block.data.len() as u32;
+            report.sections += 1;
+            if inline_block(&block.cid).is_none()
+                && block_table.insert(&block.cid, start + offset, head_len as u8, len)
+            {
+                report.bytes += u64::from(len);
+            }
+            Ok(())
+        };
+
+        let is_read = find_sections(input, usize::MAX, &mut add)?;
+        allowance.proceed()?;
+        if !is_read {
+            return Err(std::io::Error::other("cannot read the rest of the archive").into());
+        }
+        self.end = start.max(base + file.metadata()?.len());
+        Ok(())
+    }
+
+    /// Reads the header and the sections in order. Returns whether damage has stopped that, at the
+    /// offset `self.end`.
+    fn read_sections(
+        &mut self,
+        input: &mut dyn Read,
+        file: Option<Rereadable>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<bool, ArchiveError> {
         let reader = CarReader::new(input).map_err(|error| Decompressed::classify(error, 0))?;
-        let (mut reader, base) = (reader.with_padding(), self.end);
+        let mut reader = reader.with_padding();
+        let base = self.end;
+        let salvages = self.tolerance == Tolerance::Damage;
         let header = reader.header_of().clone();
         self.roots.extend_from_slice(reader.wide_roots());
         if self.roots.len() > MAX_ROOTS {
@@ -94,6 +181,17 @@ impl Scanner {
         let mut repeated = HashSet::new();
         let read = loop {
             match reader.next_unchecked() {
+                Ok(Some(ReadSection { section, verdict, .. }))
+                    if salvages && verdict == cid::Verdict::Mismatch =>
+                {
+                    break Err(CarError::Mismatch { cid: section.cid, offset: section.offset });
+                }
+                Ok(Some(ReadSection { section, verdict: cid::Verdict::UnknownHash, .. }))
+                    if salvages =>
+                {
+                    let reason = format!("block {} uses an unknown hash function", section.cid);
+                    break Err(CarError::Malformed { offset: section.offset, reason });
+                }
                 Ok(Some(read)) => {
                     let offset = self.end;
                     if self.block_table.len() + repeated.len() as u64 >= self.allowance.blocks {
@@ -114,24 +212,32 @@ impl Scanner {
                 self.report.trailing_bytes += reader.drain()?;
             } else if header.version == 2 && self.report.damaged.is_empty() {
                 let data_offset = base + header.data_offset;
-                self.report.index =
-                    self.check_index(&mut reader, data_offset, first_row, &repeated);
+                let index = self.check_index(&mut reader, data_offset, first_row, &repeated);
+                if !matches!(self.report.index, IndexState::Bad(_)) {
+                    self.report.index = index;
+                }
             }
             Ok(())
         });
+        // A header with too small a data size shows only in the index.
+        let has_stopped = read.is_err() || matches!(self.report.index, IndexState::Bad(_));
         match read.map_err(|error| Decompressed::classify(error, self.end - base)) {
             Ok(()) => {}
+            Err(CarError::Io(error)) if salvages && is_bad_sector(&error) => {
+                self.report.fault = Some(Box::new(error.into()));
+            }
             Err(CarError::Io(error)) => return Err(error.into()),
             Err(error) => self.report.fault = Some(Box::new(error.into())),
         }
         self.first_header.get_or_insert(header);
         self.archives += 1;
-        Ok(self.allowance.proceed()?)
+        self.allowance.proceed()?;
+        Ok(has_stopped)
     }
 
-    /// Fails if an archive that was added is damaged.
+    /// Fails if an archive that was added has a defect that is not tolerated.
     pub fn require_intact(&mut self) -> Result<(), ArchiveError> {
-        if self.report.is_whole() {
+        if self.tolerance.accepts(&self.report) {
             return Ok(());
         }
         Err(ArchiveError::Faulty(Box::new(std::mem::take(&mut self.report))))
@@ -219,10 +325,13 @@ impl Scanner {
     fn roots_to_import(&self) -> Result<Vec<WideCid>, ArchiveError> {
         let load = |id: &Cid| self.block_table.load(&self.spool, id);
         let (mut roots, mut seen) = (Vec::new(), HashSet::new());
+        // Splitters and streaming writers name the empty file where they do not know the root. An
+        // archive of that file has no block, or a second root with its metadata.
+        let may_have_placeholder =
+            self.archives > 1 || (self.roots.len() == 1 && self.block_table.len() > 0);
         for root in &self.roots {
             let root = Descriptor::find(&root.narrow(), &load)?.map_or(*root, |one| one.root);
-            // Tools that split an archive give the other shards this placeholder.
-            let is_placeholder = self.archives > 1 && root.narrow() == cid::of_nothing();
+            let is_placeholder = may_have_placeholder && root.narrow() == cid::of_nothing();
             if !is_placeholder && (seen.insert(root) || self.archives == 1) {
                 roots.push(root);
             }
@@ -242,15 +351,34 @@ impl Scanner {
             Roots::ToImport => self.roots_to_import()?,
             Roots::Given(roots) => roots.to_vec(),
         };
-        let Self { first_header, archives, spool, mut block_table, mut report, allowance, .. } =
-            self;
+        let Self {
+            first_header,
+            archives,
+            spool,
+            mut block_table,
+            mut report,
+            allowance,
+            tolerance,
+            ..
+        } = self;
         let header =
             first_header.ok_or_else(|| ArchiveError::Unusable("there is no archive".into()))?;
         report.blocks = block_table.len();
-        let dag_stats =
-            DagScan::new(&mut block_table, &mut report, &spool, &allowance).run(&roots)?;
+        let mut dag_stats = DagScan::new(&mut block_table, &mut report, &spool, &allowance)
+            .run(roots.iter().copied())?;
+
+        let mut orphans = Vec::new();
+        if tolerance == Tolerance::Damage && dag_stats.may_lack_directory {
+            orphans = find_orphans(&block_table, &spool, &allowance, MAX_ROOTS)?;
+            // The limits apply to the orphans too, so everything is added up again.
+            block_table.forget_reached();
+            let all = roots.iter().copied().chain(orphans.iter().map(|id| (*id).into()));
+            dag_stats = DagScan::new(&mut block_table, &mut Report::default(), &spool, &allowance)
+                .run(all)?;
+        }
+
         // Reachability is unknown if a section is damaged or the archive is truncated.
-        if report.is_whole() && !roots.is_empty() {
+        if report.has_all_data() && !roots.is_empty() {
             for stored in block_table.iter().filter(|stored| stored.is_extra()) {
                 report.extra.push(stored.key.cid(), Some(stored.offset), "");
             }
@@ -260,6 +388,16 @@ impl Scanner {
             findings.for_each(|finding| finding.offset = None);
         }
         let header = CarHeader { roots: roots.iter().map(WideCid::narrow).collect(), ..header };
-        Ok(Scanned { header, roots, spool, block_table, report, dag_stats, allowance })
+        Ok(Scanned {
+            header,
+            roots,
+            spool,
+            block_table,
+            report,
+            dag_stats,
+            allowance,
+            tolerance,
+            orphans,
+        })
     }
 }

@@ -26,6 +26,15 @@ pub(crate) enum Rereadable {
     Path(PathBuf),
 }
 
+impl Rereadable {
+    pub(super) fn open(&self) -> io::Result<Arc<File>> {
+        match self {
+            Self::Open(file) => Ok(Arc::clone(file)),
+            Self::Path(path) => File::open(path).map(Arc::new),
+        }
+    }
+}
+
 struct Part {
     /// The offset of the first section.
     start: u64,
@@ -38,6 +47,8 @@ struct Part {
 
 pub(in crate::archive) struct Spool {
     dir: PathBuf,
+    /// The directory of the unlinked copies, which are as large as their archives.
+    pub copy_dir: PathBuf,
     parts: Vec<Part>,
     copy: Option<BufWriter<File>>,
     copied: u64,
@@ -47,7 +58,8 @@ pub(in crate::archive) struct Spool {
 impl Spool {
     pub fn new(dir: &Path) -> Self {
         let open = Cache::new(OPEN_FILES);
-        Self { dir: dir.to_owned(), parts: Vec::new(), copy: None, copied: 0, open }
+        let copy_dir = dir.to_owned();
+        Self { dir: dir.to_owned(), copy_dir, parts: Vec::new(), copy: None, copied: 0, open }
     }
 
     pub fn dir(&self) -> &Path {
@@ -62,7 +74,8 @@ impl Spool {
         file: Option<Rereadable>,
     ) -> io::Result<()> {
         if file.is_none() && self.copy.is_none() {
-            self.copy = Some(BufWriter::with_capacity(1 << 20, tempfile::tempfile_in(&self.dir)?));
+            let copy = tempfile::tempfile_in(&self.copy_dir)?;
+            self.copy = Some(BufWriter::with_capacity(1 << 20, copy));
         }
         let position = if file.is_some() { header_len } else { self.copied };
         self.parts.push(Part { start: base + header_len, position, file });

@@ -29,7 +29,13 @@ fn names_limit<T>(result: Result<T, impl ToString>, limit: &str) {
 fn read_within(car: &[u8], allowance: &Allowance) -> Result<Archive, ArchiveError> {
     let (mut file, spool) = (tempfile::tempfile().unwrap(), tempfile::tempdir().unwrap());
     file.write_all(car).and_then(|()| file.rewind()).unwrap();
-    Archive::read_within(file, spool.path(), allowance, &mut |_| {})
+    Archive::read_within(
+        file,
+        spool.path(),
+        allowance,
+        crate::archive::Tolerance::Nothing,
+        &mut |_| {},
+    )
 }
 
 /// Builds a dag-pb node from (child, name) links and a `UnixFS` message.

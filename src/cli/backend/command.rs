@@ -12,10 +12,11 @@ use super::table::{detail_lines, print_table};
 use super::text;
 use crate::backends::{BackendSpec, Removable};
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::car::export::{describe_backend_export, export_to, warn_of_import_limit};
+use crate::cli::car::export::{describe_backend_export, warn_of_import_limit};
 use crate::cli::client::Target;
 use crate::cli::key::plaintext::confirm_plaintext;
 use crate::cli::key::setup::ensure_keys_of;
+use crate::cli::output::file::OutputFile;
 use crate::cli::output::{Output, is_interactive};
 use crate::config::Settings;
 use crate::protocol::operations::archive::ExportBackend;
@@ -289,7 +290,10 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
                 warn_of_import_limit(exported.blocks, output);
                 Ok(exported)
             };
-            if let Some(exported) = export_to(&file, export)? {
+            let out = OutputFile::open(&file)?;
+            let prints_summary = !out.is_stdout();
+            let exported = out.write(export)?;
+            if prints_summary {
                 output.lines(&exported, &describe_backend_export(&exported, &file));
             }
         }

@@ -8,6 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::archive::backup::check::parse_sample;
 use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::patterns::{Patterns, SourcePaths};
 use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::backup::restore::OnConflict;
 use crate::archive::backup::retention::{Retention, parse_within};
@@ -15,8 +16,8 @@ use crate::archive::backup::{Compression, Location};
 use crate::backends::encryption::passphrase::starts_with_comment;
 use crate::cli::output::Output;
 use crate::cli::owner;
-use crate::types::ByteSize;
 use crate::types::error::{Result, usage};
+use crate::types::{ByteSize, counted, printable};
 
 pub(crate) const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
 
@@ -232,17 +233,26 @@ impl ExcludeArguments {
     /// Returns the patterns of `--exclude`. A full path below `source` is anchored at the top of
     /// the backup.
     pub fn patterns(&self, source: Option<&Path>) -> Vec<String> {
-        let spellings =
-            source.into_iter().flat_map(|path| [std::path::absolute(path), path.canonicalize()]);
-        let tops: Vec<PathBuf> = spellings.flatten().filter(|top| top.parent().is_some()).collect();
-        let anchored = |pattern: &String| {
-            let below = tops.iter().find_map(|top| {
-                let below = pattern.strip_prefix(top.to_str()?.trim_end_matches('/'))?;
-                below.starts_with('/').then_some(below)
-            });
-            below.unwrap_or(pattern).to_owned()
-        };
+        let source = SourcePaths::of(source);
+        let anchored = |pattern: &String| source.anchor(pattern).unwrap_or_else(|| pattern.clone());
         self.exclude.iter().map(anchored).collect()
+    }
+
+    /// Returns the patterns of `--exclude-file`, and warns of lines that name a path outside `source`.
+    pub fn patterns_of_file(&self, source: Option<&Path>, output: &Output) -> Result<Vec<String>> {
+        let source = SourcePaths::of(source);
+        let lines = self.exclude_file.as_deref().map(Patterns::read_file).transpose()?;
+        let lines = lines.unwrap_or_default();
+
+        let mut missing = lines.iter().chain(&self.exclude).filter(|line| source.misses(line));
+        if let Some(first) = missing.next() {
+            output.note(&format!(
+                "warning: {} outside the directory that is backed up, such as `{}`",
+                counted(1 + missing.count() as u64, "excluded path is", "excluded paths are"),
+                printable(first)
+            ));
+        }
+        Ok(Patterns::of_lines(lines, &source))
     }
 }
 
@@ -363,7 +373,7 @@ impl KeyArguments {
 }
 
 /// Converts a path in a backup to its stored form, without `.` and leading or trailing slashes.
-pub(super) fn path_in_backup(path: &Path) -> Vec<u8> {
+pub(in crate::cli) fn path_in_backup(path: &Path) -> Vec<u8> {
     let parts =
         path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
     parts.collect::<PathBuf>().into_os_string().into_vec()

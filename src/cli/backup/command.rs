@@ -3,18 +3,19 @@
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 
-use super::args::{BackupVerb, Create, ExcludeArguments, OneBackup, Restore, path_in_backup};
+use super::args::{BackupVerb, Create, OneBackup, Restore, path_in_backup};
+use super::mount::Mount;
 use super::text;
 use crate::admin::backup::locks::{self, LockedTargets};
 use crate::admin::backup::log::BackupLog;
 use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
 use crate::archive::backup::error::BackupError;
-use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::repository::Repository;
+use crate::archive::backup::restore::graft::Grafter;
 use crate::archive::backup::restore::{Restored, drill};
 use crate::archive::backup::{Location, Progress, check, create, prune, restore};
 use crate::backends::{BackendSpec, public_warning};
@@ -52,12 +53,17 @@ struct RenewedLocks<'t> {
     locked_until: Option<&'t str>,
 }
 
-fn with_progress<T>(
+/// Runs `work` with a progress display. It fails once `terminated` is set.
+pub(in crate::cli) fn with_progress<T>(
     output: &Output,
+    terminated: Option<&AtomicBool>,
     work: impl FnOnce(Progress<'_>) -> Result<T, BackupError>,
 ) -> Result<T> {
     let (mut display, mut steps) = (output.progress(), 0u64);
     Ok(work(&mut |what, done, total| {
+        if terminated.is_some_and(|flag| flag.load(Ordering::Acquire)) {
+            return Err(BackupError::Failed("the command was interrupted".into()));
+        }
         if steps.is_multiple_of(PROGRESS_EVERY) {
             display.show(&ProgressReport { what: what.into(), done, total });
         }
@@ -129,13 +135,8 @@ fn drill_backups(
     let terminated = termination_flag()?;
     let mut outcome = Ok(());
     for (position, manifest) in manifests.iter().enumerate() {
-        let drilled = with_progress(output, |progress| {
-            drill(&target, manifest, scratch, &mut |what, done, total| {
-                if terminated.load(Ordering::Acquire) {
-                    return Err(BackupError::Failed("the drill was interrupted".into()));
-                }
-                progress(what, done, total)
-            })
+        let drilled = with_progress(output, Some(&terminated), |progress| {
+            drill(&target, manifest, scratch, progress)
         })?;
         output.lines(&drilled, &text::drilled(&drilled, target.has_met_archived()));
         let is_source = |dir: &PathBuf| {
@@ -168,11 +169,10 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
         output.note(&warning);
     }
     let exclude = arguments.exclusions.patterns(Some(&arguments.path));
-    let ExcludeArguments { exclude_file, exclude_caches, .. } = arguments.exclusions;
-    let from_file = exclude_file.as_deref().map(Patterns::read_file).transpose()?;
+    let from_file = arguments.exclusions.patterns_of_file(Some(&arguments.path), output)?;
     let options = create::Options {
-        exclude: [from_file.unwrap_or_default(), exclude].concat(),
-        exclude_caches,
+        exclude: [from_file, exclude].concat(),
+        exclude_caches: arguments.exclusions.exclude_caches,
         full: arguments.full,
         compression: arguments.compress.into(),
         split: arguments.split.map(|size| size.0),
@@ -267,15 +267,19 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         into_mount: volume.is_some(),
         ..restore::Options::new(destination)
     };
-    let mut restored =
-        with_progress(output, |progress| restore::restore(&target, &manifest, &options, progress))
-            .map_err(|error| target.explain_damage(error))?;
+    let mount = volume.as_deref().map(Mount::of).transpose()?;
+    let grafter = mount.as_ref().map(|mount| mount as &dyn Grafter);
+    let mut restored = with_progress(output, None, |progress| {
+        restore::restore(&target, &manifest, &options, grafter, progress)
+    })
+    .map_err(|error| target.explain_damage(error))?;
     for (directory, limits) in std::mem::take(&mut restored.quotas) {
         if let Err(error) = set_quota(&directory, &limits, output) {
             let reason = format!("cannot set the quota: {error}");
             restored.warnings.add(shown(&directory).as_bytes(), reason);
         }
     }
+    let synced = mount.map_or(Ok(()), |mount| mount.await_copies(&options.destination, output));
     output.lines(
         &restored,
         &text::restored(&restored, &manifest, &options.destination, target.has_met_archived()),
@@ -287,7 +291,8 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         let files = counted(volume.call(&request, output)?.files, "file has", "files have");
         output.note(&format!("{files} a copy on {id}"));
     }
-    restore_outcome(&restored).map_err(|error| target.explain_damage(error))
+    restore_outcome(&restored).map_err(|error| target.explain_damage(error))?;
+    synced
 }
 
 fn restore_outcome(restored: &Restored) -> Result<()> {
@@ -337,7 +342,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
         BackupVerb::Verify { target, sample } => {
             let (target, fraction) = (target.open()?, sample.unwrap_or(1.0));
             let verified =
-                with_progress(output, |progress| check::verify(&target, fraction, progress))?;
+                with_progress(output, None, |progress| check::verify(&target, fraction, progress))?;
             output.lines(&verified, &text::verified(&verified, target.has_met_archived()));
             if verified.is_sound() {
                 return Ok(());
@@ -356,7 +361,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
             let target = arguments.target.open()?;
             let rules = arguments.keep.retention(output);
             let pruning = prune::Pruning { rules, now: SystemClock.now(), schedule: None };
-            let pruned = with_progress(output, |progress| {
+            let pruned = with_progress(output, None, |progress| {
                 prune::prune(&target, &pruning, arguments.dry_run, progress)
             })?;
             output.lines(&pruned, &text::pruned(&pruned));

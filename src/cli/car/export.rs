@@ -1,23 +1,22 @@
 //! `cairn export`: writes a CAR archive or Filecoin pieces.
 
 use std::fs::File;
-use std::io::{ErrorKind, IsTerminal, Write};
+use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::files::{cid_line, failure};
+use super::files::{cid_line, salvage_outcome};
 use crate::archive::import_warning;
 use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
 use crate::cli::client::Target;
+use crate::cli::output::file::{OutputFile, failure, open_parent};
 use crate::cli::output::{Output, shown};
 use crate::config::MountConfig;
 use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend};
-use crate::runtime::{Directory, Worker, if_exists};
-use crate::types::error::{Result, failed, not_found, usage};
+use crate::runtime::Directory;
+use crate::types::error::{Result, usage};
 use crate::types::{ByteSize, counted};
 
 #[derive(Debug, Args)]
@@ -27,7 +26,7 @@ use crate::types::{ByteSize, counted};
 pub(in crate::cli) struct ExportArguments {
     /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,
-    /// Archive to write; `-` for standard output.
+    /// Archive to write, which may be a link, a pipe or a device; `-` for standard output.
     #[arg(short, long, required_unless_present = "pieces")]
     output: Option<PathBuf>,
     /// CAR format version: 1, or 2 (includes an index).
@@ -36,8 +35,11 @@ pub(in crate::cli) struct ExportArguments {
     /// Include file metadata as Parquet tables under a second root.
     #[arg(long)]
     metadata: bool,
+    /// Leave out the files that cannot be read, name them, and exit with 6. Reads everything twice.
+    #[arg(long)]
+    salvage: bool,
     /// Write Filecoin pieces and their manifest into this new or empty directory.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["output", "car_version", "metadata"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["output", "car_version", "metadata", "salvage"])]
     pieces: Option<PathBuf>,
     /// Largest padded size of a piece, a power of two [default: 32GiB].
     #[arg(long, value_name = "SIZE", conflicts_with = "output")]
@@ -47,15 +49,12 @@ pub(in crate::cli) struct ExportArguments {
 }
 
 pub(in crate::cli) fn export(arguments: ExportArguments, output: &Output) -> Result<()> {
-    let ExportArguments { path, output: file, car_version, metadata, pieces, piece_size, volume } =
-        arguments;
-    match (pieces, file) {
-        (Some(dir), _) => {
-            export_pieces(&path, &dir, piece_size.map_or(32 << 30, |size| size.0), volume, output)
+    match &arguments.pieces {
+        Some(dir) => {
+            let piece_size = arguments.piece_size.map_or(32 << 30, |size| size.0);
+            export_pieces(&arguments.path, dir, piece_size, arguments.volume, output)
         }
-        (None, file) => {
-            export_car(&path, &file.unwrap_or_default(), car_version, metadata, volume, output)
-        }
+        None => export_car(arguments, output),
     }
 }
 
@@ -84,6 +83,8 @@ fn export_pieces(
     let opened = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
     let done =
         target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
+    // The directory may be new too.
+    rustix::fs::syncfs(&opened).map_err(|error| failure(dir, error.into()))?;
     let (pieces, padded) = (counted(done.pieces, "piece", "pieces"), ByteSize(done.padded_bytes));
     let lines = [
         format!(
@@ -98,42 +99,38 @@ fn export_pieces(
     Ok(())
 }
 
-fn export_car(
-    path: &Path,
-    file: &Path,
-    version: u8,
-    metadata: bool,
-    volume: Option<PathBuf>,
-    output: &Output,
-) -> Result<()> {
-    let (target, inner) = Target::of_path_in(path, volume)?;
-    let export = |fd| {
-        let exported = target.call(&Export { path: inner, fd, version, metadata }, output)?;
-        warn_of_import_limit(exported.blocks, output);
-        Ok(exported)
-    };
-    if let Some(exported) = export_to(file, export)? {
-        let (size, blocks) =
-            (ByteSize(exported.bytes), counted(exported.blocks, "block", "blocks"));
+fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
+    let ExportArguments { path, car_version: version, metadata, salvage, volume, .. } = arguments;
+    let file = arguments.output.unwrap_or_default();
+    let (target, inner) = Target::of_path_in(&path, volume)?;
+    let out = OutputFile::open(&file)?;
+    let prints_summary = !out.is_stdout();
+    let exported = out
+        .write(|fd| target.call(&Export { path: inner, fd, version, metadata, salvage }, output))?;
+
+    if prints_summary {
+        let size = ByteSize(exported.bytes);
+        let blocks = counted(exported.blocks, "block", "blocks");
         let lines = [
-            format!("Exported {} to {} ({size}, {blocks}).", shown(path), shown(file)),
+            format!("Exported {} to {} ({size}, {blocks}).", shown(&path), shown(&file)),
             cid_line(&exported.cid),
         ];
         output.lines(&exported, &lines);
-        if !metadata {
-            output.note(
-                "the archive has no modes, owners or ACLs, so an import makes private files \
-                 readable by all; --metadata keeps them, with times, xattrs and hard links",
-            );
-        }
-        if exported.unrestored_rules > 0 {
-            output.note(&format!(
-                "an import does not restore the tree's {}; `cairn backup` keeps them",
-                counted(exported.unrestored_rules, "policy or quota", "policy and quota settings")
-            ));
-        }
     }
-    Ok(())
+    warn_of_import_limit(exported.blocks, output);
+    if !metadata {
+        output.note(
+            "the archive has no modes, owners or ACLs, so an import makes private files readable \
+             by all; --metadata keeps them, with times, xattrs, hard links and special files",
+        );
+    }
+    if exported.unrestored_rules > 0 {
+        output.note(&format!(
+            "an import does not restore the tree's {}; `cairn backup` keeps them",
+            counted(exported.unrestored_rules, "policy or quota", "policy and quota settings")
+        ));
+    }
+    salvage_outcome(&exported.damaged, "exported", output)
 }
 
 /// Warns if a volume with default settings could not import an archive. Other programs can still
@@ -157,73 +154,4 @@ pub(in crate::cli) fn describe_backend_export(
         format!("Exported {files} of backend \"{id}\" to {file} ({size}, {blocks})."),
         cid_line(cid),
     ]
-}
-
-/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
-/// no partial archive. `export` writes to the descriptor that it receives. Returns the summary to
-/// print, if any.
-pub(in crate::cli) fn export_to<T>(
-    file: &Path,
-    export: impl FnOnce(i32) -> Result<T>,
-) -> Result<Option<T>> {
-    if file == Path::new("-") {
-        // Standard output carries the archive, so no summary is printed.
-        return to_stdout(export).map(|()| None);
-    }
-    if file.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
-        return Err(failed(format!("{} is a directory; give -o a file name", shown(file))));
-    }
-    let directory = open_parent(file).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => {
-            not_found(format!("cannot write {}: its directory does not exist", shown(file)))
-        }
-        _ => failure(file, error),
-    })?;
-
-    let name = file.file_name().filter(|_| !file.as_os_str().as_bytes().ends_with(b"/"));
-    let name = name.ok_or_else(|| failed(format!("{} is not a file name", shown(file))))?;
-    let archive = directory.entry(name);
-    let temporary = archive.with_added_extension("partial");
-    let cannot_write = |error| failure(&file.with_added_extension("partial"), error);
-
-    // The archive may contain private files. Remove any leftover file, which would keep its old
-    // mode.
-    if_exists(std::fs::remove_file(&temporary)).map_err(cannot_write)?;
-    let out = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
-    let out = out.map_err(cannot_write)?;
-    match export(out.as_raw_fd()) {
-        Ok(summary) => {
-            std::fs::rename(&temporary, archive).map_err(|e| failure(file, e))?;
-            Ok(Some(summary))
-        }
-        Err(error) => {
-            std::fs::remove_file(&temporary).map_err(cannot_write)?;
-            Err(error)
-        }
-    }
-}
-
-fn open_parent(path: &Path) -> std::io::Result<Directory> {
-    let path = std::path::absolute(path)?;
-    Directory::open(path.parent().unwrap_or(&path))
-}
-
-/// Exports to standard output through a pipe. The daemon reopens the descriptors it is given, which
-/// would lose the file offset of a redirected stream (`>> all.car`).
-fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T>) -> Result<()> {
-    if std::io::stdout().is_terminal() {
-        let text = "cannot write an archive to a terminal; use -o FILE or a pipe";
-        return Err(usage(text));
-    }
-    let (mut from, to) = std::io::pipe().map_err(failed)?;
-    let copy = Worker::new("cairn-stdout").spawn(move || {
-        let mut out = std::io::stdout().lock();
-        std::io::copy(&mut from, &mut out).and_then(|_| out.flush())
-    });
-    let copy = copy.map_err(failed)?;
-    let exported = export(to.as_raw_fd());
-    drop(to);
-    let copied = copy.join().map_err(|_| failed("the output thread panicked"))?;
-    exported?;
-    copied.map_err(|e| failed(format!("standard output: {e}")))
 }

@@ -3,16 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use crate::archive::ArchiveError;
-use crate::cli::output::shown;
-use crate::types::error::{Error, ErrorCode, Result, not_found};
+use crate::archive::backup::manifest::Problems;
+use crate::cli::output::file::failure;
+use crate::cli::output::{Output, print_stderr, shown};
+use crate::types::error::{Error, ErrorCode, Result, damaged, not_found};
+use crate::types::{counted, grouped, printable};
 
 const SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
-
-pub(super) fn failure(path: &Path, error: std::io::Error) -> Error {
-    let missing = error.kind() == std::io::ErrorKind::NotFound;
-    let code = if missing { ErrorCode::NotFound } else { ErrorCode::Failed };
-    Error::new(code, format!("{}: {error}", path.display()))
-}
 
 pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> Error {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
@@ -51,4 +48,32 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
 /// Formats the root CID of an import or export. Scripts select the line by its first word.
 pub(super) fn cid_line(cid: &str) -> String {
     format!("cid {cid}")
+}
+
+/// Prints each path with its problem to standard error. JSON output has them already.
+pub(super) fn print_problems(title: &str, problems: &Problems, output: &Output) {
+    if output.is_json() {
+        return;
+    }
+    for problem in &problems.first {
+        print_stderr(format_args!(
+            "cairn: {title} {}: {}",
+            problem.path,
+            printable(&problem.reason)
+        ));
+    }
+    let unlisted = problems.count - problems.first.len() as u64;
+    if unlisted > 0 {
+        print_stderr(format_args!("cairn: and {} more", grouped(unlisted)));
+    }
+}
+
+/// Names what a salvage has left out, and fails if there is any. `done` is what happened to the rest.
+pub(super) fn salvage_outcome(lost: &Problems, done: &str, output: &Output) -> Result<()> {
+    print_problems("damaged:", lost, output);
+    if lost.count == 0 {
+        return Ok(());
+    }
+    let paths = counted(lost.count, "path", "paths");
+    Err(damaged(format!("damage affects {paths}; everything else was {done}")))
 }

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use super::files::{archives_in, failure};
+use super::files::{archives_in, salvage_outcome};
 use crate::cli::client::Target;
+use crate::cli::output::file::failure;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::protocol::operations::archive::Import;
 use crate::runtime::Worker;
-use crate::types::counted;
-use crate::types::error::{Result, failed, usage};
+use crate::types::error::{ErrorCode, Result, failed, usage};
+use crate::types::{counted, printable};
 
 #[derive(Debug, Args)]
 #[command(
@@ -32,6 +33,9 @@ pub(in crate::cli) struct ImportArguments {
     /// Store the DAG as one CAR file with the DAG's CID, even if it has files.
     #[arg(long)]
     as_car: bool,
+    /// Import the intact files of a damaged archive, name the others, and exit with 6.
+    #[arg(long, conflicts_with = "as_car")]
+    salvage: bool,
     #[arg(from_global)]
     volume: Option<PathBuf>,
 }
@@ -55,7 +59,7 @@ fn open(file: &Path) -> Result<OwnedFd> {
 }
 
 pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<()> {
-    let ImportArguments { files, dest, root: roots, as_car, volume } = arguments;
+    let ImportArguments { files, dest, root: roots, as_car, salvage, volume } = arguments;
     let (target, path) = Target::of_destination(&dest, volume)?;
     let files = archives_in(&files)?;
     if files.len() > 1 {
@@ -67,8 +71,14 @@ pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Res
     let inputs = files.iter().map(|file| open(file)).collect::<Result<Vec<_>, _>>()?;
     let mut fds = inputs.iter().map(AsRawFd::as_raw_fd);
     let fd = fds.next().ok_or_else(|| usage("name an archive"))?;
-    let summary =
-        target.call(&Import { path, fd, more_fds: fds.collect(), roots, as_car }, output)?;
+    let request = Import { path, fd, more_fds: fds.collect(), roots, as_car, salvage };
+    let summary = target.call(&request, output).map_err(|error| match error.code {
+        ErrorCode::Damaged if !salvage && !as_car => {
+            error.with_hint("--salvage imports the files that are intact, and names the others")
+        }
+        _ => error,
+    })?;
+
     let nodes = counted(summary.nodes, "file or directory", "files and directories");
     let mut lines = vec![format!("Imported {nodes} to {}.", shown(&dest))];
     if summary.car_files > 0 {
@@ -81,5 +91,12 @@ pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Res
     }
     lines.extend(summary.cid.as_deref().map(super::files::cid_line));
     output.lines(&summary, &lines);
-    Ok(())
+
+    for warning in &summary.warnings {
+        output.note(&format!("warning: {}", printable(warning)));
+    }
+    if let Some(shortage) = &summary.waits {
+        output.note(&format!("warning: {shortage} Keep the archive until `cairn sync` succeeds."));
+    }
+    salvage_outcome(&summary.damaged, "imported", output)
 }

@@ -1,30 +1,23 @@
-//! `cairn car`: lists and verifies archives without a volume.
+//! `cairn car`: lists, verifies and extracts archives without a volume.
 
-use std::fs::File;
-use std::io::{BufReader, BufWriter, IsTerminal, Read, Seek, Write};
+use std::io::{BufWriter, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::files::{archive_failure, archives_in, failure};
-use crate::archive::{Allowance, Archive, Decompressed, Rereadable, Roots, Scanner};
-use crate::cli::output::{Output, Progress};
+use super::extract::{ExtractArguments, extract, list_paths};
+use super::files::archive_failure;
+use super::read::{Inputs, open};
+use crate::archive::{Decompressed, Tolerance};
+use crate::cli::output::Output;
+use crate::cli::output::file::failure;
 use crate::content::car::CarReader;
-use crate::protocol::handler::ProgressReport;
 use crate::types::counted;
 use crate::types::error::{Result, failed, usage};
-use crate::types::input::cid::parse_cid;
 
 /// Size in bytes above which a listing spills to a temporary file.
 const LISTING_IN_MEMORY: usize = 16 << 20;
-
-fn open(file: &Path) -> Result<Box<dyn Read>> {
-    if file == Path::new("-") {
-        return Ok(Box::new(std::io::stdin()));
-    }
-    Ok(Box::new(BufReader::with_capacity(1 << 20, File::open(file).map_err(|e| failure(file, e))?)))
-}
 
 /// A row of `cairn car ls --json`. The fields are sorted, like the keys of all JSON output.
 #[derive(Serialize)]
@@ -69,22 +62,6 @@ impl Verification {
     }
 }
 
-/// A reader that shows how much has been read.
-struct Measured {
-    input: Box<dyn Read>,
-    display: Progress,
-    report: ProgressReport,
-}
-
-impl Read for Measured {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let count = self.input.read(buffer)?;
-        self.report.done += count as u64;
-        self.display.show(&self.report);
-        Ok(count)
-    }
-}
-
 /// Lists the archive's sections. The listing is spooled to a temporary file because it can exceed
 /// memory, and a damaged archive must not print a partial listing.
 fn list(file: &Path, output: &Output) -> Result<()> {
@@ -122,31 +99,9 @@ fn list(file: &Path, output: &Output) -> Result<()> {
     }
 }
 
-fn verify(arguments: &[PathBuf], roots: &[String], output: &Output) -> Result<()> {
-    let roots: Result<Vec<_>, _> = roots.iter().map(|text| parse_cid(text)).collect();
-    let roots = roots.map_err(usage)?;
-    let (files, spool) = (archives_in(arguments)?, tempfile::tempdir().map_err(failed)?);
-    let mut scanner = Scanner::new(spool.path(), &Allowance::default());
-    for file in &files {
-        let total = std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file);
-        let total = total.map(|meta| meta.len());
-        let report = ProgressReport { what: "bytes verified".into(), done: 0, total };
-        let mut input = Measured { input: open(file)?, display: output.progress(), report };
-        let added =
-            scanner.add(&mut input, total.map(|_| Rereadable::Path(file.clone())), &mut |_| {});
-        added
-            .and_then(|()| if files.len() > 1 { scanner.require_intact() } else { Ok(()) })
-            .map_err(|e| archive_failure(file, &e))?;
-    }
-    let roots = if roots.is_empty() { Roots::Declared } else { Roots::Given(&roots) };
-    let archive = Archive::complete(scanner, roots)
-        .and_then(|archive| archive.check_limits().map(|()| archive))
-        .map_err(|e| {
-            archive_failure(
-                if let [only] = arguments { only } else { Path::new("the archives") },
-                &e,
-            )
-        })?;
+fn verify(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
+    let read = inputs.read(Tolerance::Nothing, None, output)?;
+    let archive = &read.archive;
     let summary = Verification {
         version: archive.header().version,
         blocks: archive.blocks(),
@@ -161,18 +116,37 @@ fn verify(arguments: &[PathBuf], roots: &[String], output: &Output) -> Result<()
 
 pub(in crate::cli) fn car(verb: &CarVerb, output: &Output) -> Result<()> {
     match verb {
-        CarVerb::Ls { file } => list(file, output),
-        CarVerb::Verify { files, root } => verify(files, root, output),
+        CarVerb::Ls { files, paths: true, root } => {
+            list_paths(&Inputs { files, roots: root }, output)
+        }
+        CarVerb::Ls { files, .. } => match files.as_slice() {
+            [file] => list(file, output),
+            _ => Err(usage("offsets are those of one archive; name only one, or add --paths")),
+        },
+        CarVerb::Extract(arguments) => extract(arguments, output),
+        CarVerb::Verify { files, root } => verify(&Inputs { files, roots: root }, output),
     }
 }
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum CarVerb {
-    /// List the CID, offset and length of each block.
+    /// List the CID, offset and length of each block, or the paths of the files.
     Ls {
-        /// Archive to read; `-` for standard input.
-        file: PathBuf,
+        /// Archive to read; `-` for standard input. With --paths, also several, or directories of them.
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// List the files and directories, as `tar -t` does.
+        #[arg(long)]
+        paths: bool,
+        /// List this CID instead of the roots that the archives name. May be repeated.
+        #[arg(long, value_name = "CID", requires = "paths")]
+        root: Vec<String>,
     },
+    /// Write the files of archives to a directory, without a volume.
+    ///
+    /// Restores the attributes of `cairn export --metadata`. From a damaged archive it extracts every
+    /// intact file, names the others, and exits with 6.
+    Extract(ExtractArguments),
     /// Verify block hashes and the index, and check that no block is missing.
     Verify {
         /// Archives to read as one, or directories of them; `-` for standard input.

@@ -48,6 +48,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "fsck",
             "gc",
             "query",
+            "inventory",
             "history",
             "stats",
             "hooks",

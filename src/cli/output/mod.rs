@@ -1,5 +1,6 @@
 //! Prints responses as text or JSON, and the progress of long work.
 
+pub(super) mod file;
 mod progress;
 
 use std::fmt::Display;

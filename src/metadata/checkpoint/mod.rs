@@ -26,6 +26,7 @@ pub(crate) use self::merge::MergedDeltas;
 pub(crate) use self::read::continued_checkpoint;
 pub(crate) use self::read::read_table_in_batches;
 pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};
+pub(crate) use self::sql::LoadedQuery;
 pub use self::sql::{Answer, IsOver, QUESTION_BYTES, SqlError, answer};
 pub use self::tables::Table;
 pub use self::write::{BaseWriter, DeltaWriter, WrittenFile};

@@ -10,6 +10,8 @@
 //!
 //! The limits follow <https://www.sqlite.org/security.html>.
 
+mod save;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,9 +23,12 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode, ToSql};
 use serde_json::Value;
 
+use super::change::Change;
 use super::tables::{Cell, Kind, Table, each_row};
 use crate::metadata::error::MetadataError;
 use crate::metadata::open::Namespace;
+use crate::metadata::records::CopyRecord;
+use crate::metadata::tabular::name_text;
 
 /// Maximum length of a query, in bytes.
 pub const QUESTION_BYTES: i32 = 64 << 10;
@@ -42,20 +47,46 @@ const STEPS_PER_CANCEL_CHECK: i32 = 10_000;
 const TABLES: [Table; 5] =
     [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents, Table::Copies];
 
-/// Convenience views for common queries. An inode without a path is not linked in any directory.
-const VIEWS: &str = "
-CREATE VIEW paths(path, ino, kind) AS
-WITH RECURSIVE walk(path, ino, kind) AS (
-    SELECT name_text, ino, kind FROM dentries WHERE parent = 1
-    UNION ALL
-    SELECT walk.path || '/' || dentries.name_text, dentries.ino, dentries.kind
-    FROM walk JOIN dentries ON dentries.parent = walk.ino WHERE walk.kind = 'directory'
-)
-SELECT path, ino, kind FROM walk;
-CREATE VIEW files(path, size, modified, cid, mode, uid, gid, ino) AS
-SELECT path, size, datetime(mtime_s, 'unixepoch'), content, mode, uid, gid, inodes.ino
-FROM paths JOIN inodes ON inodes.ino = paths.ino WHERE paths.kind = 'file';
-";
+/// A convenience table for common queries. It is a view until the rows are copied. The planner cannot
+/// estimate the size of a recursive view, and would scan it once for each row of another table.
+struct Derived {
+    name: &'static str,
+    select: &'static str,
+    indexed: &'static [&'static str],
+}
+
+/// An inode without a path is not linked in any directory.
+const DERIVED: [Derived; 2] = [
+    Derived {
+        name: "paths",
+        select: "
+            WITH RECURSIVE walk(path, ino, kind) AS (
+                SELECT name_text, ino, kind FROM dentries WHERE parent = 1
+                UNION ALL
+                SELECT walk.path || '/' || dentries.name_text, dentries.ino, dentries.kind
+                FROM walk CROSS JOIN dentries ON dentries.parent = walk.ino
+                WHERE walk.kind = 'directory'
+            )
+            SELECT path, ino, kind FROM walk",
+        indexed: &["ino"],
+    },
+    Derived {
+        name: "files",
+        select: "
+            SELECT path, size, datetime(mtime_s, 'unixepoch') AS modified, content AS cid, mode, uid,
+                   gid, inodes.ino AS ino
+            FROM paths CROSS JOIN inodes ON inodes.ino = paths.ino WHERE paths.kind = 'file'",
+        indexed: &["ino", "cid"],
+    },
+];
+
+/// The columns by which the tables are joined.
+const KEYS: [&str; 4] = ["ino", "parent", "cid", "content"];
+/// The position of `state` in a row of `copies`.
+const STATE_COLUMN: usize = 2;
+
+/// Returns the state to show for a replica.
+pub(crate) type StateOf<'s> = &'s dyn Fn(&CopyRecord) -> &'static str;
 
 /// Cancellation check. Called frequently; returns true once the result is no longer needed.
 pub type IsOver = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -182,10 +213,19 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
             .collect();
         format!("CREATE TABLE {}({});", table.name(), columns.join(", "))
     });
-    database.execute_batch(&(pragmas + &schema.concat() + VIEWS)).map_err(SqlError::Database)?;
+    let views = DERIVED.map(|view| format!("CREATE VIEW {} AS {};", view.name, view.select));
+    database
+        .execute_batch(&(pragmas + &schema.concat() + &views.concat()))
+        .map_err(SqlError::Database)?;
     let is_over = Arc::clone(is_over);
     database.progress_handler(STEPS_PER_CANCEL_CHECK, Some(move || is_over()))?;
     Ok(database)
+}
+
+/// Returns whether `name` occurs in `query` as a word. It may also be in a string or an alias.
+fn mentions(query: &str, name: &str) -> bool {
+    let mut words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    words.any(|word| word.eq_ignore_ascii_case(name))
 }
 
 /// Returns the columns that `query` reads.
@@ -194,7 +234,7 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
     let read = Arc::clone(&found);
     let note = move |context: AuthContext<'_>| {
         if let AuthAction::Read { table_name, column_name } = context.action
-            && let Some(table) = Table::from_name(table_name)
+            && let Some(table) = Table::from_name(&table_name.to_ascii_lowercase())
         {
             let names = table.columns();
             // Any column is sufficient for counting rows.
@@ -216,14 +256,15 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
     drop(statement);
     database.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let mut columns = std::mem::take(&mut *found.lock());
-    // The authorizer does not report the columns that USING and NATURAL joins compare.
-    let is_hidden = query
-        .split(|c: char| !c.is_ascii_alphabetic())
-        .any(|word| ["using", "natural"].iter().any(|hides| word.eq_ignore_ascii_case(hides)));
-    if is_hidden {
-        for (table, columns) in &mut columns {
-            let all = Table::from_name(table).map_or(0, |table| table.columns().len());
-            columns.extend(0..all);
+
+    // The authorizer reports neither the columns that USING and NATURAL joins compare, nor a table of
+    // which nothing else is read.
+    let is_natural = mentions(query, "natural");
+    if is_natural || mentions(query, "using") {
+        for table in TABLES.into_iter().filter(|table| mentions(query, table.name())) {
+            let names = table.columns().iter().enumerate();
+            let compared = names.filter(|(_, (name, _))| is_natural || mentions(query, name));
+            columns.entry(table.name()).or_default().extend(compared.map(|(at, _)| at).chain([0]));
         }
     }
     Ok(columns)
@@ -233,6 +274,7 @@ fn fill(
     database: &Connection,
     namespace: &Namespace,
     wanted: &Columns,
+    state_of: StateOf<'_>,
     is_over: &IsOver,
 ) -> Result<(), SqlError> {
     let mut inserts = BTreeMap::new();
@@ -254,10 +296,22 @@ fn fill(
     let mut count = 0;
     let mut outcome = Ok(());
     namespace.each_row(&tables, &mut |change| {
+        let mut copies = match &change {
+            Change::Content(_, Some(record)) => record.copies.iter(),
+            _ => [].iter(),
+        };
         each_row(&change, &mut |table, _, row| {
-            if outcome.is_ok() {
-                outcome = put(table, row);
+            if outcome.is_err() {
+                return;
             }
+            outcome = match (table == Table::Copies).then(|| copies.next()).flatten() {
+                Some(copy) => {
+                    let mut row = row.to_vec();
+                    row[STATE_COLUMN] = Cell::Text(state_of(copy).into());
+                    put(table, &row)
+                }
+                None => put(table, row),
+            };
         });
         count += 1;
         if outcome.is_ok() && count % STEPS_PER_CANCEL_CHECK == 0 && is_over() {
@@ -266,13 +320,32 @@ fn fill(
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     outcome?;
-    database.execute_batch("COMMIT")?;
-    // Each step of a recursive walk looks up one directory's entries.
-    let parent = wanted.get("dentries").is_some_and(|columns| columns.contains(&0));
-    if parent {
-        database.execute_batch("CREATE INDEX names ON dentries(parent)")?;
+    Ok(database.execute_batch("COMMIT")?)
+}
+
+fn create_index(database: &Connection, table: &str, column: &str) -> Result<(), SqlError> {
+    Ok(database.execute_batch(&format!("CREATE INDEX {table}_{column} ON {table}({column})"))?)
+}
+
+/// Indexes the keys that were copied, and turns the views that `query` uses into tables.
+fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result<(), SqlError> {
+    for table in TABLES {
+        let names = wanted.get(table.name()).into_iter().flatten().map(|at| table.columns()[*at].0);
+        for column in names.filter(|name| KEYS.contains(name)) {
+            create_index(database, table.name(), column)?;
+        }
     }
-    Ok(())
+
+    for Derived { name, select, indexed } in DERIVED.iter().filter(|one| mentions(query, one.name))
+    {
+        database.execute_batch(&format!("DROP VIEW {name}; CREATE TABLE {name} AS {select}"))?;
+        let is_used = |column: &&&str| mentions(query, column) || mentions(query, "natural");
+        for column in indexed.iter().filter(is_used) {
+            create_index(database, name, column)?;
+        }
+    }
+    // Without statistics, the planner may prefer a temporary index on a column with few values.
+    Ok(database.execute_batch("PRAGMA analysis_limit = 1000; ANALYZE")?)
 }
 
 fn value(cell: ValueRef<'_>) -> Value {
@@ -280,10 +353,7 @@ fn value(cell: ValueRef<'_>) -> Value {
         ValueRef::Null => Value::Null,
         ValueRef::Integer(n) => n.into(),
         ValueRef::Real(n) => n.into(),
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => match std::str::from_utf8(bytes) {
-            Ok(text) => text.into(),
-            Err(_) => bytes.escape_ascii().to_string().into(),
-        },
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => name_text(bytes).into(),
     }
 }
 
@@ -297,27 +367,101 @@ pub fn answer(
     limit: usize,
     is_over: &IsOver,
 ) -> Result<Answer, SqlError> {
-    let mut database = database(is_over)?;
-    let wanted = columns_of(&mut database, query)?;
-    fill(&database, namespace, &wanted, is_over)?;
-    database.authorizer(Some(|context: AuthContext<'_>| authorize_read_only(&context)))?;
-    let mut statement = database.prepare(query)?;
-    let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
-    let mut answer = Answer { columns, rows: Vec::new(), more: false };
-    let mut found = statement.query([])?;
-    let mut bytes = 0;
-    while let Some(row) = found.next()? {
-        if answer.rows.len() == limit || bytes >= MAX_RESULT_BYTES {
-            answer.more = true;
-            break;
-        }
-        let mut cells = Vec::with_capacity(answer.columns.len());
-        for at in 0..answer.columns.len() {
-            let cell = value(row.get_ref(at)?);
-            bytes += 8 + cell.as_str().map_or(0, str::len);
-            cells.push(cell);
-        }
-        answer.rows.push(cells);
+    let recorded = |copy: &CopyRecord| copy.state.as_str();
+    LoadedQuery::new(namespace, query, &recorded, is_over)?.answer(limit)
+}
+
+/// A query, with a copy of the rows that it reads.
+pub(crate) struct LoadedQuery<'q> {
+    database: Connection,
+    query: &'q str,
+}
+
+impl<'q> LoadedQuery<'q> {
+    pub fn new(
+        namespace: &Namespace,
+        query: &'q str,
+        state_of: StateOf<'_>,
+        is_over: &IsOver,
+    ) -> Result<Self, SqlError> {
+        let mut database = database(is_over)?;
+        let wanted = columns_of(&mut database, query)?;
+        fill(&database, namespace, &wanted, state_of, is_over)?;
+        prepare_joins(&database, &wanted, query)?;
+        database.authorizer(Some(|context: AuthContext<'_>| authorize_read_only(&context)))?;
+        Ok(Self { database, query })
     }
-    Ok(answer)
+
+    /// Returns at most `limit` rows.
+    pub fn answer(&self, limit: usize) -> Result<Answer, SqlError> {
+        let mut statement = self.database.prepare(self.query)?;
+        let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
+        let mut answer = Answer { columns, rows: Vec::new(), more: false };
+        let mut found = statement.query([])?;
+        let mut bytes = 0;
+        while let Some(row) = found.next()? {
+            if answer.rows.len() == limit || bytes >= MAX_RESULT_BYTES {
+                answer.more = true;
+                break;
+            }
+            let mut cells = Vec::with_capacity(answer.columns.len());
+            for at in 0..answer.columns.len() {
+                let cell = value(row.get_ref(at)?);
+                bytes += 8 + cell.as_str().map_or(0, str::len);
+                cells.push(cell);
+            }
+            answer.rows.push(cells);
+        }
+        Ok(answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_column_is_the_state() {
+        assert_eq!(Table::Copies.columns()[STATE_COLUMN].0, "state");
+    }
+
+    /// Returns the steps of the virtual machine that a query takes on a volume of `files` files.
+    fn steps(query: &str, files: u32) -> i32 {
+        let mut database = database(&(Arc::new(|| false) as IsOver)).unwrap();
+        let wanted = columns_of(&mut database, query).unwrap();
+        let numbers = format!(
+            "WITH RECURSIVE n(i) AS (VALUES (2) UNION ALL SELECT i + 1 FROM n WHERE i <= {files})"
+        );
+        let rows = [
+            "dentries(parent, name_text, ino, kind) SELECT 1, i, i, 'file' FROM n",
+            "inodes(ino, content, size) SELECT i, i, i FROM n",
+            "contents(cid, target) SELECT i, 3 FROM n",
+            "copies(cid, backend, state) SELECT i, 'b', 'verified' FROM n",
+            "copies(cid, backend, state) SELECT i, 'c', 'verified' FROM n",
+        ];
+        for insert in rows {
+            database.execute_batch(&format!("{numbers} INSERT INTO {insert}")).unwrap();
+        }
+        prepare_joins(&database, &wanted, query).unwrap();
+
+        let mut statement = database.prepare(query).unwrap();
+        let count = statement.query([]).unwrap().mapped(|_| Ok(())).count();
+        assert!(count > 0, "{query}");
+        statement.get_status(rusqlite::StatementStatus::VmStep)
+    }
+
+    #[test]
+    fn joins_take_linear_work() {
+        for query in [
+            "SELECT path FROM files JOIN copies USING (cid) WHERE state = 'verified'",
+            "SELECT path FROM copies JOIN files USING (cid) WHERE backend = 'b' AND size > 0",
+            "SELECT path FROM paths JOIN inodes USING (ino) JOIN contents ON cid = content",
+            "SELECT path FROM files f WHERE NOT EXISTS
+                 (SELECT 1 FROM copies c WHERE c.cid = f.cid AND state = 'verified' AND backend = 'x')",
+            "SELECT a.path FROM files a JOIN files b USING (cid)",
+        ] {
+            let [small, large] = [200, 2000].map(|files| steps(query, files));
+            assert!(large <= 12 * small, "{small} and {large} steps for {query}");
+        }
+    }
 }

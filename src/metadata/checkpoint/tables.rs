@@ -14,6 +14,7 @@ use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::{
     ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, PinState, VerifyMethod,
 };
+use crate::metadata::tabular::name_text;
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 
 /// A table of a checkpoint.
@@ -191,10 +192,7 @@ fn bytes(value: &[u8]) -> Cell<'_> {
 }
 
 fn escaped(bytes: &[u8]) -> Cell<'_> {
-    Cell::Text(match std::str::from_utf8(bytes) {
-        Ok(text) => text.into(),
-        Err(_) => bytes.escape_ascii().to_string().into(),
-    })
+    Cell::Text(name_text(bytes))
 }
 
 /// Calls `each` for the row of `change`, then for each replica of a content record. The arguments

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::archive::backup::manifest::Problems;
 use crate::protocol::request::request;
 
 /// Writes a CAR archive of all pins that have a good replica on a backend.
@@ -30,6 +31,9 @@ pub(crate) struct Export {
     pub version: u8,
     /// Adds a second root that holds the metadata as Parquet.
     pub metadata: bool,
+    /// Leaves out the files that cannot be read, instead of failing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub salvage: bool,
 }
 
 request!(Export, "export", ExportedTree, read_only);
@@ -76,6 +80,9 @@ pub(crate) struct Import {
     /// Stores each root as one file, a CAR of its DAG.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub as_car: bool,
+    /// Leaves out the files that damage affects, instead of failing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub salvage: bool,
 }
 
 request!(Import, "import", ImportedTree);
@@ -112,6 +119,9 @@ pub(crate) struct ExportedTree {
     /// With `metadata`, the number of policies and quotas in the tree. An import restores none.
     #[serde(default)]
     pub unrestored_rules: u64,
+    /// The files that a salvage has left out.
+    #[serde(default)]
+    pub damaged: Problems,
 }
 
 /// The response to [`Import`].
@@ -127,4 +137,13 @@ pub(crate) struct ImportedTree {
     /// Number of DAGs without files, each of which became a CAR file.
     #[serde(default)]
     pub car_files: u64,
+    /// The paths that a salvage has left out.
+    #[serde(default)]
+    pub damaged: Problems,
+    /// Defects that were tolerated, and disagreements between the metadata and the tree.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Under `on_degraded=queue`, why the files lack the copies that their level requires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits: Option<String>,
 }

@@ -14,6 +14,7 @@ use crate::archive::backup::manifest::{Manifest, Problems};
 use crate::archive::backup::prune::Pruned;
 use crate::archive::backup::repository::Encryption;
 use crate::archive::backup::restore::Restored;
+use crate::archive::backup::restore::graft::{Graft, GraftFailure};
 use crate::archive::backup::retention::Retention;
 use crate::protocol::request::{Request, request};
 use crate::runtime::{Clock, SystemClock};
@@ -237,6 +238,22 @@ pub(crate) struct ImportBackup {
 
 request!(ImportBackup, "backup_import", ImportedBackup);
 
+/// Makes the grafts of a restore into the mount. The client has the backup, and supplies its blocks
+/// through two pipes (see [`crate::protocol::block_pipe`]).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MakeGrafts {
+    /// The directory that the paths of the grafts start at.
+    pub top: Vec<u8>,
+    pub grafts: Vec<Graft>,
+    /// The client's descriptor to write requests for blocks to.
+    pub request_fd: i32,
+    /// The client's descriptor to read the blocks from.
+    pub response_fd: i32,
+}
+
+request!(MakeGrafts, "backup_graft", Vec<Option<GraftFailure>>);
+
 named_enum! {
     /// The state that a backup is put in.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -281,7 +298,7 @@ pub(crate) struct ImportedBackup {
     pub bytes: u64,
     /// Paths that the target cannot supply. Everything else was restored.
     pub damaged: Problems,
-    /// Policies and quotas that could not be set.
+    /// Policies and quotas that could not be set, and copies that are still missing.
     pub warnings: Problems,
 }
 

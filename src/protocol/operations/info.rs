@@ -55,7 +55,7 @@ pub struct Info {
 pub struct InfoCopy {
     /// Id of the backend that holds the replica.
     pub backend: String,
-    /// State of the replica.
+    /// State of the replica. A stale one is `claimed`, since it must be verified again.
     #[schema(value_type = String, example = "verified")]
     pub state: CopyState,
     /// Time at which the state was established (RFC 3339).

@@ -1,5 +1,6 @@
 //! Read-only views of replication for users: pins, the queue and placement explanations.
 
+pub(super) mod copy_states;
 pub(super) mod explain;
 pub(super) mod pin_sort;
 pub(super) mod pins;

@@ -107,10 +107,15 @@ impl FromStr for PinFilter {
     }
 }
 
+impl CopyStatus {
+    pub(crate) fn name(self) -> &'static str {
+        COPY_STATES.iter().find(|(_, state)| *state == self).map_or("", |(name, _)| name)
+    }
+}
+
 impl fmt::Display for CopyStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = COPY_STATES.iter().find(|(_, state)| state == self).map_or("", |(name, _)| name);
-        f.write_str(name)
+        f.write_str(self.name())
     }
 }
 
@@ -295,7 +300,7 @@ fn planned_status(
 }
 
 /// Returns the status of a replica that has a record.
-fn recorded_status(
+pub(super) fn recorded_status(
     copy: &CopyRecord,
     standing: Standing,
     job: Option<Job>,

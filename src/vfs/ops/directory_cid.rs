@@ -164,15 +164,26 @@ impl CidCalculator {
         if !self.options.read_only {
             self.flusher.persist()?;
         }
-        self.walk_tree(&cut.view, ino, scope.as_ref(), is_cancelled)
+        self.walk_tree(&cut.view, ino, scope.as_ref(), &HashSet::new(), is_cancelled)
     }
 
     /// Returns the CID to show for `ino` at a cut, with all nodes that lead to its files in the
     /// store.
     pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
+        self.cid_without(cut, ino, &HashSet::new())
+    }
+
+    /// Like [`Self::cid_at`], without the files among `unreadable`. A directory among them only loses
+    /// the nodes that it was imported with.
+    pub fn cid_without(
+        &self,
+        cut: &Cut<'_>,
+        ino: Ino,
+        unreadable: &HashSet<Ino>,
+    ) -> Result<WideCid> {
         let record = cut.view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
         let link = match record.kind {
-            FileKind::Directory => self.walk_tree(&cut.view, ino, None, &|| false)?,
+            FileKind::Directory => self.walk_tree(&cut.view, ino, None, unreadable, &|| false)?,
             _ => self.leaf_link(&cut.view, ino, &record)?.ok_or(Errno::INVAL)?,
         };
         Ok(shown_cid(cut.view.origin(ino, &record)?.as_ref(), &link))
@@ -181,6 +192,25 @@ impl CidCalculator {
     /// Returns the CID to show for an inode's current `link`.
     pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
         Ok(shown_cid(self.tree.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
+    }
+
+    /// Returns the CID to show for a file or symlink in a view, and stores nothing.
+    pub fn leaf_cid(
+        &self,
+        view: &TreeView<'_>,
+        ino: Ino,
+        record: &InodeRecord,
+    ) -> Result<Option<WideCid>> {
+        let profile = &self.options.profile;
+        let own = match (record.kind, record.content) {
+            (FileKind::File, Some(root)) => root,
+            (FileKind::File, None) => leaf(profile, &[]).0.cid,
+            (FileKind::Symlink, _) => symlink(profile, &record.target).0.cid,
+            _ => return Ok(None),
+        };
+        let applies = |origin: &Origin| origin.state == Origin::state_of(record.content.as_ref());
+        let imported = view.origin(ino, record)?.filter(applies).and_then(|one| one.wide_cid());
+        Ok(Some(imported.unwrap_or_else(|| own.into())))
     }
 
     /// Returns the link to the content of a file or symlink, or `None` for a special file.
@@ -239,6 +269,7 @@ impl CidCalculator {
         view: &TreeView<'_>,
         ino: Ino,
         entries: Vec<DirectoryEntry>,
+        has_original_nodes: bool,
     ) -> Result<Link> {
         let state = || {
             let mut digest = EntriesDigest::default();
@@ -248,7 +279,7 @@ impl CidCalculator {
             digest.state()
         };
         let record = view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
-        if let Some(link) = self.imported_link(view, ino, &record, state)? {
+        if has_original_nodes && let Some(link) = self.imported_link(view, ino, &record, state)? {
             return Ok(link);
         }
         let mut nodes = Vec::new();
@@ -267,6 +298,7 @@ impl CidCalculator {
         view: &TreeView<'_>,
         top: Ino,
         cache: Option<&CacheScope>,
+        unreadable: &HashSet<Ino>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Link> {
         let version_for =
@@ -279,7 +311,8 @@ impl CidCalculator {
         let mut ancestors = Vec::new();
         while !is_cancelled() {
             let Some((name, DentryRecord { ino, kind, .. })) = frame.next(view)? else {
-                let link = self.directory_link(view, frame.ino, frame.built)?;
+                let has_original_nodes = !unreadable.contains(&frame.ino);
+                let link = self.directory_link(view, frame.ino, frame.built, has_original_nodes)?;
                 if let Some(version) = version_for(frame.ino) {
                     self.directory_cids.insert(frame.ino, link, version);
                 }
@@ -291,6 +324,9 @@ impl CidCalculator {
             };
             let name = escape_name(name.as_bytes());
             if kind != FileKind::Directory {
+                if unreadable.contains(&ino) {
+                    continue;
+                }
                 let link = self.leaf_link(view, ino, &view.inode(ino)?)?;
                 frame.built.extend(link.map(|link| DirectoryEntry { name, link }));
             } else if let Some(link) = cached(ino) {

@@ -3,13 +3,17 @@
 use std::sync::Arc;
 
 use rustix::io::Errno;
+use serde::Serialize;
 
 use super::directory_cid::CidCalculator;
-use crate::metadata::{Catalog, InodeFlags, PinState, Principal, Tree, TreeCheck, XattrEditor};
-use crate::replication::Replicator;
+use crate::metadata::{
+    Catalog, CopyRecord, InodeFlags, PinState, Principal, Tree, TreeCheck, VerifyMethod,
+    XattrEditor,
+};
+use crate::replication::{CopyStates, Replicator};
 use crate::runtime::{Clock, Step, User};
 use crate::types::macros::component;
-use crate::types::{Acl, FileKind, Ino, acl};
+use crate::types::{Acl, BackendId, FileKind, Ino, Timestamp, acl};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::inodes::Inodes;
@@ -28,6 +32,21 @@ const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 const MAX_VALUE: usize = 65_536;
 /// Longest name (Linux `XATTR_NAME_MAX`).
 const MAX_NAME: usize = 255;
+
+/// An element of `user.cairn.copies`.
+#[derive(Serialize)]
+struct ShownCopy<'c> {
+    backend: &'c BackendId,
+    state: &'static str,
+    at: Timestamp,
+    method: VerifyMethod,
+}
+
+impl<'c> ShownCopy<'c> {
+    fn of(copy: &'c CopyRecord, states: &CopyStates) -> Self {
+        Self { backend: &copy.backend, state: states.name(copy), at: copy.at, method: copy.method }
+    }
+}
 
 component! {
     /// Reads and changes extended attributes.
@@ -123,7 +142,10 @@ impl Xattrs {
                     None => None,
                 };
                 let copies = content.map(|content| content.copies).unwrap_or_default();
-                serde_json::to_vec(&copies).map_err(|_| Errno::IO.into())
+                let states = self.replicator.copy_states();
+                let shown: Vec<_> =
+                    copies.iter().map(|copy| ShownCopy::of(copy, &states)).collect();
+                serde_json::to_vec(&shown).map_err(|_| Errno::IO.into())
             }
             b"state" => self.state_text(ino).map(String::into_bytes),
             b"volume" if ino == Ino::ROOT => Ok(self.options.volume_dir.clone()),

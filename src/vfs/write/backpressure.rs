@@ -80,9 +80,19 @@ component! {
 }
 
 impl Backpressure {
+    /// Returns whether storing `bytes` would leave a cache's disk too full.
+    pub fn is_short_of_disk(&self, bytes: u64) -> Result<bool, VfsError> {
+        Ok(self.store.is_short_of_disk(bytes, self.budget.owed_bytes())?)
+    }
+
+    /// Fails if `bytes` do not fit beside the disk's reserve and the writes that were admitted.
+    pub fn admit(&self, bytes: u64) -> Result<(), VfsError> {
+        Ok(self.store.admit(bytes, self.budget.owed_bytes())?)
+    }
+
     /// Returns whether a write of `bytes` should wait for eviction, and advances that wait.
     pub fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
-        if !self.store.is_short_of_disk(bytes, self.budget.owed_bytes())? {
+        if !self.is_short_of_disk(bytes)? {
             if bytes > 0 && self.is_waiting.swap(false, Ordering::Relaxed) {
                 self.state.lock().round = None;
             }

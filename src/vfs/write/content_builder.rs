@@ -263,10 +263,17 @@ impl ContentBuilder {
         mtime: Timestamp,
     ) -> Result<ContentCommit> {
         let numbers = self.policies.policy_numbers(ino, record)?;
-        // If the holes cannot be counted, assume none; the figure may be too low.
+        // If the holes cannot be counted, assume none; the figure may be too low. Leaves that are
+        // dag-pb blocks look like nodes, and are not worth downloading for it.
+        let has_other_leaves = !content.profile.is_empty() || !self.options.profile.raw_leaves;
+        let mut load = |id: &Cid| {
+            if has_other_leaves && !self.store.contains(id).unwrap_or(false) {
+                return Err(ContentError::Missing(*id));
+            }
+            self.fetch.load(id)
+        };
         let all = 0..content.link.size;
-        let counted = holes(&content.link, &[all], &self.zeros, &mut |id| self.fetch.load(id));
-        let holes = counted.unwrap_or_default();
+        let holes = holes(&content.link, &[all], &self.zeros, &mut load).unwrap_or_default();
         let enqueue = self.wants_copies(&numbers);
         let counted =
             self.new_record(numbers, &content.link, content.blocks, true, &content.profile);

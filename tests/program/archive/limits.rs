@@ -1,6 +1,6 @@
 //! Tests of small archives that expand to enormous trees, and of interrupted imports.
 
-mod dag;
+pub(super) mod dag;
 mod gateway;
 
 use std::fs;

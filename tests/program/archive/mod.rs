@@ -2,12 +2,16 @@
 
 mod backup;
 mod cuts;
+mod every_way;
+mod extract;
 mod foreign;
 mod going_back;
 mod imported_cids;
+mod intake;
 mod ipfs_car;
 mod kubo_interop;
 mod limits;
 mod open_images;
+mod output_file;
 mod schedules;
 mod unixfs_attributes;

@@ -9,6 +9,7 @@ mod first_steps;
 mod replication_verbs;
 mod snapshots;
 mod status;
+mod tables;
 mod target_volume;
 mod text_output;
 mod typed_input;

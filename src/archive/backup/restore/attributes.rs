@@ -7,9 +7,9 @@ use std::path::Path;
 use data_encoding::BASE64;
 use rustix::fs::{XattrFlags, lsetxattr};
 
-use super::destination::{Destination, open_for_reading};
 use super::job::{Options, Restored, Step};
 use crate::archive::backup::manifest::Entry;
+use crate::archive::destination::{Destination, open_for_reading};
 use crate::content::unescape_name;
 use crate::metadata::InodeFlags;
 use crate::runtime::{Refusal, SavedAttributes};

@@ -7,18 +7,21 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, Row};
 use serde::{Deserialize, Serialize};
 
+use super::graft::Grafter;
 use crate::archive::backup::error::Result;
 use crate::archive::backup::manifest::{Entry, Problems};
 use crate::types::{cid, hex};
 
 /// `steps` has one row per name to create, each directory before its entries. `wants` has the file
-/// ranges that are still to be written. `links` has the first name of each hard-linked inode.
+/// ranges that are still to be written. `links` has the first name of each hard-linked inode, and
+/// `grafts` the files that are grafted instead of written.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE steps (id INTEGER PRIMARY KEY, kind INTEGER, path BLOB, entry BLOB, origin BLOB,
                         replace INTEGER, resumed INTEGER);
     CREATE TABLE wants (cid BLOB, step INTEGER, offset INTEGER, len INTEGER, priority INTEGER,
                         PRIMARY KEY (cid, step, offset)) WITHOUT ROWID;
     CREATE INDEX wants_by_step ON wants (step);
+    CREATE TABLE grafts (step INTEGER PRIMARY KEY, priority INTEGER);
     CREATE TABLE links (link TEXT PRIMARY KEY, path BLOB) WITHOUT ROWID;";
 
 /// The action for a name that exists in the destination with other content.
@@ -68,6 +71,15 @@ impl Options {
         }
         self.destination.join(OsStr::from_bytes(path))
     }
+}
+
+/// What both phases of a restore are given.
+#[derive(Clone, Copy)]
+pub(super) struct Job<'j> {
+    pub options: &'j Options,
+    pub grafter: Option<&'j dyn Grafter>,
+    /// The destination is new or empty, or was so when an interrupted restore began.
+    pub is_fresh: bool,
 }
 
 /// The result of a restore.

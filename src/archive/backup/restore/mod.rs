@@ -5,7 +5,8 @@
 //! temporary name and renamed when it is complete, so a second run continues where one stopped.
 
 mod attributes;
-mod destination;
+mod compare;
+pub(crate) mod graft;
 mod job;
 mod plan;
 mod selection;
@@ -15,7 +16,8 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use self::destination::Destination;
+use self::graft::Grafter;
+use self::job::Job;
 pub(crate) use self::job::{OnConflict, Options, Restored};
 use super::Progress;
 use super::error::BackupError;
@@ -24,17 +26,19 @@ use super::lock::Lock;
 use super::manifest::Manifest;
 use super::reader::Reader;
 use super::repository::Repository;
+use crate::archive::destination::Destination;
 
 const DRILL_PREFIX: &str = "cairn-drill-";
 /// A file in a drill's directory that is locked while the drill runs.
 const DRILL_LOCK: &str = "lock";
 
 /// Restores a backup. Files that are damaged or cannot be created are reported in the result, and
-/// do not stop the rest.
+/// do not stop the rest. `grafter` is given if the destination is in a mount.
 pub(crate) fn restore(
     target: &Repository,
     manifest: &Manifest,
     options: &Options,
+    grafter: Option<&dyn Grafter>,
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let _lock = Lock::for_reading(target.store.as_ref())?;
@@ -42,9 +46,11 @@ pub(crate) fn restore(
     let mut report = Restored { id: manifest.id.clone(), ..Restored::default() };
     let mut destination = Destination::open(&options.destination)?;
     let is_fresh = write::is_fresh(&destination).map_err(BackupError::at(&options.destination))?;
-    plan::plan(&mut reader, manifest, options, &destination, is_fresh, &mut report, progress)?;
-    destination.create()?;
-    write::write(&mut reader, options, &destination, is_fresh, &mut report, progress)?;
+    let job = Job { options, grafter, is_fresh };
+    plan::plan(&mut reader, manifest, job, &destination, &mut report, progress)?;
+    // The top is private until it gets its saved mode.
+    destination.create(0o700)?;
+    write::write(&mut reader, job, &destination, &mut report, progress)?;
     for (name, reason) in reader.damaged_parts() {
         report.damaged_parts.add(name.as_bytes(), reason);
     }
@@ -90,8 +96,8 @@ pub(crate) fn drill(
         attributes: false,
         ..Options::new(directory.path().join("files"))
     };
-    let mut report = restore(target, manifest, &options, progress)?;
-    let differing = restore(target, manifest, &options, progress)?.skipped;
+    let mut report = restore(target, manifest, &options, None, progress)?;
+    let differing = restore(target, manifest, &options, None, progress)?.skipped;
     report.failed.count += differing.count;
     report.failed.first.extend(differing.first);
     directory.close().map_err(BackupError::at(scratch))?;

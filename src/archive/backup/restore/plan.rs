@@ -1,25 +1,28 @@
 //! Compares a backup with the destination, and records the steps that restore it.
 
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rusqlite::{OptionalExtension, params};
 
 use super::attributes::is_privileged;
-use super::destination::{Destination, open_for_reading};
-use super::job::{OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
+use super::compare::{has_content, has_leaf, has_only_zeros};
+use super::graft::{Grafter, keeps_its_cid};
+use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
 use super::selection::Selection;
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Result, catch_damage};
 use crate::archive::backup::index::Index;
 use crate::archive::backup::manifest::{Entry, Manifest, Problems, join};
-use crate::archive::backup::reader::{Listing, Piece, Reader, leaf_content};
-use crate::content::{Profile, leaf, unescape_name};
+use crate::archive::backup::reader::{Listing, Piece, Reader};
+use crate::archive::destination::{
+    Destination, is_about_one_name, is_within, kind_of, open_for_reading,
+};
+use crate::content::unescape_name;
 use crate::runtime::if_exists;
-use crate::types::{Block, Cid, FileKind, Name, cid, counted, printable};
+use crate::types::{FileKind, Name, cid, counted, printable};
 
 /// Number of alternative names that are tried for one conflict.
 const MAX_RENAMES: u32 = 100;
@@ -47,47 +50,19 @@ enum Found {
     OtherDirectory,
 }
 
-fn is_within(path: &[u8], top: &[u8]) -> bool {
-    top.is_empty() || path.strip_prefix(top).is_some_and(|rest| matches!(rest, [] | [b'/', ..]))
-}
-
 /// Returns whether a file is this user's, and has no other name.
 pub(super) fn is_own_file(found: &Metadata) -> bool {
     found.is_file() && found.nlink() == 1 && found.uid() == rustix::process::geteuid().as_raw()
-}
-
-pub(super) fn kind_of(metadata: &Metadata) -> FileKind {
-    match metadata.file_type() {
-        kind if kind.is_dir() => FileKind::Directory,
-        kind if kind.is_symlink() => FileKind::Symlink,
-        kind if kind.is_fifo() => FileKind::Fifo,
-        kind if kind.is_socket() => FileKind::Socket,
-        kind if kind.is_char_device() => FileKind::CharDevice,
-        kind if kind.is_block_device() => FileKind::BlockDevice,
-        _ => FileKind::File,
-    }
-}
-
-/// Returns a range of a file, or `None` if it cannot be read.
-fn read_range(file: &File, offset: u64, len: u64) -> Option<Vec<u8>> {
-    let mut data = vec![0; usize::try_from(len).ok().filter(|len| *len <= Block::MAX_LEN)?];
-    file.read_exact_at(&mut data, offset).ok().map(|()| data)
-}
-
-/// Returns whether `data` hashes to a leaf. A dag-pb leaf that another program encoded may not.
-fn hashes_to(data: &[u8], id: &Cid) -> bool {
-    if id.codec() == cid::RAW {
-        return cid::verify(id, data) == cid::Verdict::Match;
-    }
-    leaf(&Profile::UNIXFS_V0_2015, data).0.cid.hash() == id.hash()
 }
 
 struct Planner<'p, 't> {
     reader: &'p mut Reader<'t>,
     options: &'p Options,
     destination: &'p Destination,
+    grafter: Option<&'p dyn Grafter>,
     is_fresh: bool,
     report: &'p mut Restored,
+    progress: Progress<'p>,
     conflicts: Problems,
     selection: Selection,
 }
@@ -96,30 +71,7 @@ impl Planner<'_, '_> {
     /// Returns whether an existing file has the entry's content.
     fn has_content(&mut self, place: &Path, entry: &Entry) -> Result<bool> {
         let Ok(file) = open_for_reading(place) else { return Ok(false) };
-        let (mut same, mut undecided) = (true, Vec::new());
-        self.reader.pieces(entry.node_cid()?, entry.size, &mut |_, piece| {
-            match piece {
-                _ if !same => {}
-                Piece::Loaded { offset, data, .. } => {
-                    same =
-                        read_range(&file, offset, data.len() as u64).is_some_and(|got| got == data);
-                }
-                Piece::Leaf { cid, offset, len } => match read_range(&file, offset, len) {
-                    Some(data) if hashes_to(&data, &cid) => {}
-                    Some(_) if cid.codec() != cid::RAW => undecided.push((cid, offset, len)),
-                    _ => same = false,
-                },
-            }
-            Ok(())
-        })?;
-        for (cid, offset, len) in undecided {
-            same = same && {
-                let block = Block { cid, data: self.reader.block(&cid)? };
-                let expected = leaf_content(&block)?;
-                read_range(&file, offset, len).is_some_and(|got| got == expected)
-            };
-        }
-        Ok(same)
+        has_content(self.reader, &file, entry, self.progress)
     }
 
     fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found> {
@@ -272,7 +224,14 @@ impl Planner<'_, '_> {
         found: Found,
         priority: bool,
     ) -> Result<()> {
-        let root = entry.node_cid()?;
+        if self.needs_graft(path, entry)? {
+            let step = self.add_step(StepKind::File, path, entry, found)?;
+            let mut insert =
+                self.reader.index.db.prepare_cached("INSERT INTO grafts VALUES (?, ?)")?;
+            insert.execute(params![step, priority])?;
+            return Ok(());
+        }
+
         // Only a file of this user is continued. Another user could still have theirs open.
         let place = self.destination.place(path).ok();
         let leftover = place.as_ref().map(|place| temporary(place, entry));
@@ -280,31 +239,77 @@ impl Planner<'_, '_> {
             leftover.filter(|path| path.symlink_metadata().is_ok_and(|found| is_own_file(&found)));
         let leftover = leftover.and_then(|path| open_for_reading(&path).ok());
         let step = self.add_step(StepKind::File, path, entry, found)?;
-        let walked = self.reader.pieces(root, entry.size, &mut |index: &Index, piece| {
-            let (cid, offset, len) = match piece {
-                Piece::Loaded { cid, offset, data } => (cid, offset, data.len() as u64),
-                Piece::Leaf { cid, offset, len } => (cid, offset, len),
-            };
+        let mut planned = self.plan_ranges(step, entry, leftover.as_ref(), priority);
+        if leftover.is_some() && matches!(planned, Ok(false)) {
+            planned = self.plan_ranges(step, entry, None, priority);
+        }
+
+        let db = &self.reader.index.db;
+        match planned {
+            Ok(false) => {}
+            Ok(true) => drop(db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?),
+            Err(_) => {
+                db.execute("DELETE FROM wants WHERE step = ?", [step])?;
+                db.execute("DELETE FROM steps WHERE id = ?", [step])?;
+            }
+        }
+        planned.map(drop)
+    }
+
+    /// Returns whether a file would get another CID in the mount, and the volume can prevent that.
+    fn needs_graft(&mut self, path: &[u8], entry: &Entry) -> Result<bool> {
+        let Some(grafter) = self.grafter else { return Ok(false) };
+        if keeps_its_cid(self.reader, &entry.node_cid()?, entry.size, &grafter.profile())? {
+            return Ok(false);
+        }
+        let obstacle = grafter.obstacle();
+        if let Some(obstacle) = obstacle {
+            self.report.warnings.add(path, format_args!("it may get a new CID: {obstacle}"));
+        }
+        Ok(obstacle.is_none())
+    }
+
+    /// Records the ranges of a file that `leftover` lacks. Returns whether that can be continued: a
+    /// hole is never written, so it must have zeros there.
+    fn plan_ranges(
+        &mut self,
+        step: i64,
+        entry: &Entry,
+        mut leftover: Option<&File>,
+        priority: bool,
+    ) -> Result<bool> {
+        let progress = &mut *self.progress;
+        let mut end = 0;
+        self.reader.pieces(entry.node_cid()?, entry.size, &mut |index: &Index, piece| {
+            let range = piece.range();
+            let (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. }) = piece;
+            if let Some(file) = leftover
+                && !has_only_zeros(file, end..range.start, progress)?
+            {
+                leftover = None;
+            }
+            end = range.end;
+
             // The first range is always written, which is what completes the file.
-            let is_written = offset > 0
-                && (leftover.as_ref().and_then(|file| read_range(file, offset, len)))
-                    .is_some_and(|data| hashes_to(&data, &cid));
+            let len = range.end - range.start;
+            let is_written = range.start > 0
+                && leftover.is_some_and(|file| has_leaf(file, range.start, len, &cid));
             if len > 0 && !is_written {
-                let (offset, len) = (offset.cast_signed(), len.cast_signed());
-                let mut insert =
-                    index.db.prepare_cached("INSERT INTO wants VALUES (?, ?, ?, ?, ?)")?;
-                insert.execute(params![cid::bytes(&cid), step, offset, len, priority])?;
+                let offset = range.start.cast_signed();
+                let mut insert = index
+                    .db
+                    .prepare_cached("INSERT OR IGNORE INTO wants VALUES (?, ?, ?, ?, ?)")?;
+                insert.execute(params![
+                    cid::bytes(&cid),
+                    step,
+                    offset,
+                    len.cast_signed(),
+                    priority
+                ])?;
             }
             Ok(())
-        });
-        let db = &self.reader.index.db;
-        if walked.is_err() {
-            db.execute("DELETE FROM wants WHERE step = ?", [step])?;
-            db.execute("DELETE FROM steps WHERE id = ?", [step])?;
-        } else if leftover.is_some() {
-            db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?;
-        }
-        walked
+        })?;
+        leftover.map_or(Ok(false), |file| has_only_zeros(file, end..entry.size, progress))
     }
 
     /// Plans one entry of `parent`. Returns its frame if it is a directory to enter.
@@ -339,27 +344,13 @@ impl Planner<'_, '_> {
     }
 }
 
-/// Returns whether an error of the destination leaves other names usable.
-pub(super) fn is_about_one_name(error: &io::Error) -> bool {
-    let is_general = matches!(
-        error.kind(),
-        ErrorKind::StorageFull
-            | ErrorKind::QuotaExceeded
-            | ErrorKind::ReadOnlyFilesystem
-            | ErrorKind::NotConnected
-    );
-    // An error of the target has its path added, and so no error number.
-    !is_general && error.raw_os_error().is_some()
-}
-
 /// Fills the tables of the plan. Fails if a name conflicts under `OnConflict::Fail`, or an
 /// `include` path is not in the backup.
 pub(super) fn plan(
     reader: &mut Reader<'_>,
     manifest: &Manifest,
-    options: &Options,
+    Job { options, grafter, is_fresh }: Job<'_>,
     destination: &Destination,
-    is_fresh: bool,
     report: &mut Restored,
     progress: Progress<'_>,
 ) -> Result<()> {
@@ -375,8 +366,17 @@ pub(super) fn plan(
         )));
     }
     let conflicts = Problems::default();
-    let mut planner =
-        Planner { reader, options, destination, is_fresh, report, conflicts, selection };
+    let mut planner = Planner {
+        reader,
+        options,
+        destination,
+        grafter,
+        is_fresh,
+        report,
+        progress,
+        conflicts,
+        selection,
+    };
     let found = if destination.exists() { Found::Same } else { Found::Nothing };
     let mut stack = Vec::new();
     match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
@@ -385,7 +385,7 @@ pub(super) fn plan(
     }
     let mut done = 0;
     while let Some(frame) = stack.last_mut() {
-        progress("files compared", done, None)?;
+        (planner.progress)("files compared", done, None)?;
         done += 1;
         match catch_damage(frame.listing.next_entry())? {
             Ok(Some((name, entry))) => match planner.plan_entry(frame, &name, &entry) {

@@ -1,29 +1,29 @@
 //! Executes the plan of a restore: directories, file contents, other names, and last the
 //! attributes of the directories.
 
-use std::ffi::OsStr;
+mod grafts;
+
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 
 use rusqlite::{Connection, OptionalExtension, params};
-use rustix::fs::{CWD, FileType, Mode, mknodat};
-use rustix::io::Errno;
 
+use self::grafts::Grafting;
 use super::attributes;
-use super::destination::Destination;
-use super::job::{Options, Restored, Step, StepKind, temporary};
-use super::plan::{is_about_one_name, is_own_file, kind_of};
+use super::job::{Job, Options, Restored, Step, StepKind, temporary};
+use super::plan::is_own_file;
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Result, catch_damage};
-use crate::archive::backup::manifest::Entry;
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
+use crate::archive::destination::{
+    Destination, close_written, create_empty, is_about_one_name, kind_of, publish,
+    remove_if_present, replaced,
+};
 use crate::content::{inline_block, unescape_name};
 use crate::metadata::InodeFlags;
-use crate::runtime::{Writeback, descriptor_path, open_entry, rename_new};
-use crate::types::{Block, Cid, FileKind, cid, printable};
+use crate::runtime::{Writeback, open_entry};
+use crate::types::{Block, Cid, cid, printable};
 
 /// Exists in a destination that was empty, until its restore has finished. The name is one that no
 /// file of a user has.
@@ -39,23 +39,6 @@ pub(super) fn is_fresh(destination: &Destination) -> io::Result<bool> {
     }
     let top = destination.directory(b"")?;
     Ok(fs::read_dir(top.itself())?.next().is_none() || top.entry(IN_PROGRESS).exists())
-}
-
-/// The error for a name at which another program has put something else during the restore.
-fn replaced() -> io::Error {
-    Errno::STALE.into()
-}
-
-fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(|error| match error.kind() {
-        ErrorKind::NotFound => Ok(()),
-        _ => Err(error),
-    })
-}
-
-/// Gives a finished temporary file its name. A name that has appeared since the plan is kept.
-fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
-    if replace { fs::rename(from, to) } else { rename_new(from, to) }
 }
 
 struct Writer<'w, 'p> {
@@ -180,10 +163,7 @@ impl Writer<'_, '_> {
         if step.replace {
             file.sync_all()?;
         }
-        // Some filesystems set the modification time when the file is closed.
-        let written =
-            File::options().read(true).custom_flags(libc::O_PATH).open(descriptor_path(&file))?;
-        drop(file);
+        let written = close_written(file)?;
         attributes::apply(&written, step, self.options, self.report);
         drop(written);
         publish(&path, &place, step.replace)?;
@@ -322,7 +302,8 @@ impl Writer<'_, '_> {
         if let Some(origin) = &step.origin {
             fs::hard_link(&*self.destination.place(origin)?, &path)?;
         } else {
-            let created = create_empty(&path, entry)?;
+            let created =
+                create_empty(&path, entry.kind, &unescape_name(&entry.target), entry.rdev)?;
             attributes::apply_policy(&path, step, self.options, self.report);
             attributes::apply(created, step, self.options, self.report);
         }
@@ -344,33 +325,11 @@ impl Writer<'_, '_> {
     }
 }
 
-/// Creates and opens an entry that has no content.
-fn create_empty(path: &Path, entry: &Entry) -> io::Result<File> {
-    let node = |kind| mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, entry.rdev.into());
-    match entry.kind {
-        FileKind::Symlink => symlink(OsStr::from_bytes(&unescape_name(&entry.target)), path)?,
-        FileKind::Fifo => node(FileType::Fifo)?,
-        FileKind::Socket => node(FileType::Socket)?,
-        FileKind::CharDevice => node(FileType::CharacterDevice)?,
-        FileKind::BlockDevice => node(FileType::BlockDevice)?,
-        _ => return File::options().write(true).create_new(true).mode(0o600).open(path),
-    }
-
-    let created = File::from(open_entry(path)?);
-    let found = created.metadata()?;
-    let is_device = matches!(entry.kind, FileKind::CharDevice | FileKind::BlockDevice);
-    let is_same = kind_of(&found) == entry.kind
-        && found.nlink() == 1
-        && (!is_device || found.rdev() == u64::from(entry.rdev));
-    if is_same { Ok(created) } else { Err(replaced()) }
-}
-
 /// Executes the plan in the reader's database, and syncs the destination's filesystem.
 pub(super) fn write(
     reader: &mut Reader<'_>,
-    options: &Options,
+    Job { options, grafter, is_fresh }: Job<'_>,
     destination: &Destination,
-    is_fresh: bool,
     report: &mut Restored,
     progress: Progress<'_>,
 ) -> Result<()> {
@@ -407,8 +366,13 @@ pub(super) fn write(
     Step::each(db, &of_kind(StepKind::Directory, "ASC"), &mut |step| {
         writer.make_directory(db, &step)
     })?;
-    writer.read_parts(reader, true)?;
-    writer.read_parts(reader, false)?;
+    let mut grafting = grafter.map(|grafter| Grafting::new(grafter, reader)).transpose()?;
+    for priority in [true, false] {
+        writer.read_parts(reader, priority)?;
+        if let Some(grafting) = &mut grafting {
+            grafting.create_files(&mut writer, reader, priority)?;
+        }
+    }
     writer.open = None;
     writer.settle_remaining(reader)?;
     let db = &reader.index.db;
@@ -417,6 +381,10 @@ pub(super) fn write(
         let updated = writer.update_attributes(&step);
         writer.confine(&step.path, updated)
     })?;
+    if let Some(grafting) = &mut grafting {
+        grafting.set_origins(&mut writer, reader)?;
+    }
+    let db = &reader.index.db;
     if is_fresh {
         remove_if_present(&marker).map_err(at_top())?;
     }

@@ -1,23 +1,26 @@
 //! `cairn query`: runs a read-only SQL query over the volume's metadata.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use serde_json::Value;
 
-use super::args::target::MountOrVolume;
-use super::client::Target;
-use super::output::Output;
-use super::table::Table;
+use super::save::TableFile;
 use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::cli::table::Table;
 use crate::protocol::operations::files::Found;
-use crate::protocol::operations::status::sql::RunQuery;
+use crate::protocol::operations::status::sql::{RunQuery, SaveQuery};
 use crate::types::error::Result;
 use crate::types::printable;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (the manual: reference/formats). Queries use the SQLite dialect and are read-only."
+    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n  cairn query \"SELECT * FROM files JOIN copies USING (cid)\" -o copies.parquet\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (the manual: reference/formats). Queries use the SQLite dialect and are read-only."
 )]
-pub(super) struct Query {
+pub(in crate::cli) struct Query {
     /// A single SELECT statement.
     pub sql: String,
     #[command(flatten)]
@@ -25,14 +28,24 @@ pub(super) struct Query {
     /// Maximum number of rows to return.
     #[arg(long, value_name = "N", default_value_t = SQL_ROWS, value_parser = clap::value_parser!(u32).range(1..=i64::from(SQL_ROWS_MOST)))]
     pub limit: u32,
+    /// Write every row to this file: CSV if its name ends in `.csv`, and else Parquet; `-` for CSV on
+    /// standard output.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "limit")]
+    pub output: Option<PathBuf>,
 }
 
 /// Query timeout. It bounds how long other queries wait, even if the client has disconnected.
 const SECONDS: u32 = 300;
 
-pub(super) fn query(request: Query, output: &Output) -> Result<()> {
+pub(in crate::cli) fn query(request: Query, output: &Output) -> Result<()> {
     let at = request.target;
     let target = Target::of_volume_or_path(at.mountpoint, at.volume)?;
+    if let Some(path) = &request.output {
+        let sql = request.sql;
+        let save = |fd, format| target.call(&SaveQuery { sql, fd, format }, output);
+        return TableFile::open(path)?.save(output, save);
+    }
+
     let query = RunQuery { sql: request.sql, limit: request.limit, seconds: SECONDS };
     let found = target.call(&query, output)?;
     output.lines(&found, &table(&found));
@@ -40,7 +53,9 @@ pub(super) fn query(request: Query, output: &Output) -> Result<()> {
         output.note("the query returned no rows");
     }
     if found.more {
-        output.note("more rows are available; raise --limit or narrow the query");
+        output.note(
+            "more rows are available; raise --limit, narrow the query, or write all with -o FILE",
+        );
     }
     Ok(())
 }

@@ -1,0 +1,144 @@
+//! Makes the grafts of a restore into the mount: files with their original DAGs, and origins.
+
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+
+use super::intake::{Intake, Role};
+use super::interruption::Interruption;
+use super::transfer::{client_output, client_path};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::restore::graft::{Graft, GraftChange, GraftFailure};
+use crate::archive::{Allowance, Interruptible};
+use crate::content::ContentError;
+use crate::metadata::{NewNode, SetAttributes};
+use crate::protocol::block_pipe::request_block;
+use crate::protocol::operations::backup::MakeGrafts;
+use crate::types::error::{Result, failed, usage};
+use crate::types::{Cid, FileKind, Ino, Name, cid};
+use crate::vfs::{HIDDEN, Making, VfsError};
+use crate::volume::Volume;
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<MakeGrafts>()];
+
+/// The result of one graft, whose failure does not stop the others.
+type Outcome = Result<(), GraftFailure>;
+
+fn refused(error: impl std::fmt::Display) -> GraftFailure {
+    GraftFailure::Refused(error.to_string())
+}
+
+struct Grafter<'g> {
+    volume: &'g Volume,
+    making: &'g Making,
+    intake: Intake<'g>,
+    requests: File,
+    responses: Interruptible<'g>,
+    /// The kernel may cache nothing of the new files until they have their content.
+    creations: Vec<Making>,
+}
+
+impl Grafter<'_> {
+    fn graft(&mut self, path: &[u8], change: GraftChange) -> Result<Outcome> {
+        let mut names = split_path(path)?.0;
+        match change {
+            GraftChange::File { root, policy } => {
+                let name = names.pop().ok_or_else(|| usage("a file needs a name"))?;
+                match self.create_file(&names, &name, &policy) {
+                    // The client removes the file if its copy fails.
+                    Ok(ino) => self.copy(ino, &root, Role::Data(SetAttributes::default())),
+                    Err(error) => Ok(Err(refused(error))),
+                }
+            }
+            GraftChange::Origin { origin, blocks } => {
+                let found = self.volume.vfs.resolve(&names);
+                let found = found.and_then(|ino| Ok((ino, self.volume.vfs.attributes(ino)?.kind)));
+                match (found, blocks) {
+                    (Ok((ino, FileKind::Directory)), Some(root)) => {
+                        self.copy(ino, &root, Role::DirectoryNodes(origin))
+                    }
+                    (Ok(_), Some(_)) => Ok(Err(refused("it is no longer a directory"))),
+                    (Ok((ino, _)), None) => {
+                        Ok(self.making.set_origin(ino, &origin, None).map_err(refused))
+                    }
+                    (Err(error), _) => Ok(Err(refused(error))),
+                }
+            }
+        }
+    }
+
+    fn create_file(
+        &mut self,
+        parents: &[Name],
+        name: &Name,
+        policy: &str,
+    ) -> Result<Ino, VfsError> {
+        let parent = self.volume.vfs.resolve(parents)?;
+        self.creations.push(self.volume.vfs.begin_making(parent, name));
+        let node = NewNode {
+            kind: FileKind::File,
+            mode: 0o600,
+            umask: None,
+            uid: rustix::process::geteuid().as_raw(),
+            gid: rustix::process::getegid().as_raw(),
+            rdev: 0,
+            target: Vec::new(),
+            now: self.volume.clock.now(),
+        };
+        let ino = self.making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
+
+        // The policy precedes the content. The client sets it again, and reports a refusal.
+        if !policy.is_empty()
+            && let Err(error) = self.making.set_policy(ino, policy)
+        {
+            tracing::debug!(%error, "cannot set the policy of a restored file");
+        }
+        self.volume.vfs.names_changed_behind(parent);
+        Ok(ino)
+    }
+
+    fn copy(&mut self, ino: Ino, root: &str, role: Role) -> Result<Outcome> {
+        let Some(root) = cid::parse(root) else {
+            return Ok(Err(GraftFailure::Damaged("an entry has no valid CID".into())));
+        };
+        let mut load = |id: &Cid| {
+            let supplied = request_block(&mut self.requests, &mut self.responses, id)?;
+            supplied.map_err(|reason| ContentError::from(BackupError::Damaged(reason)))
+        };
+        let copied = self.intake.copy(ino, &root, role, &mut load)?;
+        Ok(catch_damage(copied.map_err(BackupError::from))?.map_err(GraftFailure::Damaged))
+    }
+}
+
+impl Operation for MakeGrafts {
+    fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<Vec<Option<GraftFailure>>> {
+        let response_path = client_path(client, self.response_fd);
+        let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&response_path);
+        let file =
+            file.map_err(|error| failed(format!("cannot open the client's pipe: {error}")))?;
+        // A wait for a client that is stopped must not delay an unmount.
+        let reading = Interruption::new(volume, Some(response_path));
+        let allowance =
+            Allowance::new(0, move || reading.stop("the restore").map_err(std::io::Error::other));
+
+        let interruption = Interruption::of_client(volume, client);
+        let making = volume.vfs.begin_making(Ino::ROOT, &Name::new(HIDDEN).map_err(failed)?);
+        let mut grafter = Grafter {
+            volume,
+            making: &making,
+            intake: Intake::new(volume, &making, &interruption),
+            requests: client_output(client, self.request_fd)?,
+            responses: Interruptible { file, allowance: &allowance },
+            creations: Vec::new(),
+        };
+
+        let mut failures = Vec::new();
+        for Graft { path, change } in self.grafts {
+            let path = [self.top.as_slice(), &path].join(&b'/');
+            failures.push(grafter.graft(&path, change)?.err());
+        }
+        grafter.intake.flush()?;
+        Ok(failures)
+    }
+}

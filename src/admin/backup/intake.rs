@@ -1,0 +1,330 @@
+//! The one way in for content that arrives as blocks: from an archive, or from a backup.
+//!
+//! It follows the write path. Blocks are stored in batches, and a file gets its content once they are
+//! durable, which queues its uploads. If a cache runs short of disk, the intake waits for eviction.
+//! Only content that a file refers to is uploaded and evicted, so a file that is still arriving first
+//! gets its beginning as content.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::interruption::Interruption;
+use crate::admin::files::info::sync;
+use crate::content::{ContentError, FileBuilder, FileVisitor, Profile, Subtree, visit_file};
+use crate::metadata::{Origin, SetAttributes};
+use crate::protocol::handler::Progress;
+use crate::replication::Patience;
+use crate::store::{CommitGuard, RESERVE_BYTES};
+use crate::types::error::{Error, Result, failed};
+use crate::types::{Block, ByteSize, Cid, Ino};
+use crate::vfs::{GraftContent, Making, VfsError};
+use crate::volume::Volume;
+use crate::volume::lookup::vfs_failure;
+
+/// Size of each batch of blocks that is appended to the store.
+const BATCH_BYTES: u64 = 4 << 20;
+/// The store is synced after this much data, or this many files.
+const SYNC_BYTES: u64 = 64 << 20;
+const SYNC_FILES: usize = 1024;
+/// Number of recent leaves, and of recent files, that are not loaded again when they repeat.
+const RECENT_LEAVES: usize = 1 << 16;
+const RECENT_FILES: usize = 4096;
+const SPACE_POLL: Duration = Duration::from_millis(25);
+/// The profile name of a DAG that no profile produces.
+const FOREIGN: &str = "foreign";
+
+/// Returns a verified block.
+pub(super) type Source<'s> = &'s mut dyn FnMut(&Cid) -> Result<Bytes, ContentError>;
+
+/// What a content is to an inode.
+pub(super) enum Role {
+    /// The data of a file, which then gets these attributes.
+    Data(SetAttributes),
+    /// The block file of an imported directory, which then has this origin.
+    DirectoryNodes(Origin),
+}
+
+struct Pending {
+    ino: Ino,
+    content: GraftContent,
+    role: Role,
+}
+
+fn cannot_store(error: impl Into<VfsError>) -> Error {
+    vfs_failure(error.into(), "cannot store the files")
+}
+
+pub(super) struct Intake<'i> {
+    volume: &'i Volume,
+    making: &'i Making,
+    interruption: &'i Interruption,
+    /// Keeps garbage collection from the blocks that no inode refers to yet.
+    guard: Option<CommitGuard<'i>>,
+    batch: Vec<Block>,
+    batch_bytes: u64,
+    unsynced_bytes: u64,
+    /// The contents that wait for the next sync.
+    pending: Vec<Pending>,
+    is_short_of_disk: bool,
+    /// The lengths of leaves that this intake has stored.
+    recent_leaves: HashMap<Cid, u64>,
+    recent_files: HashMap<Cid, GraftContent>,
+}
+
+impl<'i> Intake<'i> {
+    pub fn new(volume: &'i Volume, making: &'i Making, interruption: &'i Interruption) -> Self {
+        Self {
+            volume,
+            making,
+            interruption,
+            guard: None,
+            batch: Vec::new(),
+            batch_bytes: 0,
+            unsynced_bytes: 0,
+            pending: Vec::new(),
+            // The first file finds out.
+            is_short_of_disk: true,
+            recent_leaves: HashMap::new(),
+            recent_files: HashMap::new(),
+        }
+    }
+
+    /// Copies the file at `root` from `source`, and gives it to an inode by the next [`Self::flush`].
+    /// The inner error is that of the source, and affects only this file.
+    pub fn copy(
+        &mut self,
+        ino: Ino,
+        root: &Cid,
+        role: Role,
+        source: Source<'_>,
+    ) -> Result<Result<(), ContentError>> {
+        if self.is_short_of_disk {
+            self.flush_and_make_room()?;
+        }
+        if let Some(content) = self.repeated_file(root)? {
+            return self.attach(ino, content, role).map(Ok);
+        }
+
+        let file = matches!(role, Role::Data(_)).then_some(ino);
+        let mut copier = Copier { intake: self, source, file, failure: None };
+        let visited = visit_file(root, &mut copier);
+        copier.failure.map_or(Ok(()), Err)?;
+        let measured = match visited {
+            Ok(measured) => measured,
+            Err(error) => return Ok(Err(error)),
+        };
+
+        let profile = match measured.profile.map(|profile| profile.name) {
+            Some(name) if name == self.volume.identity.profile => "",
+            name => name.unwrap_or(FOREIGN),
+        };
+        let content =
+            GraftContent { link: measured.link, blocks: measured.blocks, profile: profile.into() };
+        if measured.blocks > 1 {
+            if self.recent_files.len() == RECENT_FILES {
+                self.recent_files.clear();
+            }
+            self.recent_files.insert(*root, content.clone());
+        }
+        self.attach(ino, content, role).map(Ok)
+    }
+
+    /// Returns the content at `root` if this intake has stored it, and a file still keeps it.
+    fn repeated_file(&self, root: &Cid) -> Result<Option<GraftContent>> {
+        let Some(content) = self.recent_files.get(root) else { return Ok(None) };
+        let is_kept = self.pending.iter().any(|one| one.content.link.cid == *root)
+            || self.volume.namespace.content(root).map_err(failed)?.is_some_and(|one| one.refs > 0);
+        Ok(is_kept.then(|| content.clone()))
+    }
+
+    /// Stores one block of a content, which must be attached before anything else is.
+    pub fn add(&mut self, block: Block) -> Result<()> {
+        self.protect();
+        self.batch_bytes += (size_of::<Block>() + block.data.len()) as u64;
+        self.batch.push(block);
+        if self.batch_bytes >= BATCH_BYTES { self.append() } else { Ok(()) }
+    }
+
+    /// Gives an inode a content whose blocks were added, by the next [`Self::flush`].
+    pub fn attach(&mut self, ino: Ino, content: GraftContent, role: Role) -> Result<()> {
+        self.pending.push(Pending { ino, content, role });
+        if self.is_short_of_disk {
+            self.flush_and_make_room()
+        } else if self.pending.len() >= SYNC_FILES || self.unsynced_bytes >= SYNC_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Makes the blocks durable, and gives the inodes their contents.
+    pub fn flush(&mut self) -> Result<()> {
+        self.append()?;
+        // A block that was skipped may be one that another writer has not synced yet.
+        self.volume.store.sync_appended().map_err(cannot_store)?;
+        self.unsynced_bytes = 0;
+
+        for Pending { ino, content, role } in self.pending.drain(..) {
+            let attached = match role {
+                Role::Data(attributes) => self.making.fill(ino, &content, &attributes),
+                Role::DirectoryNodes(origin) => self.making.set_origin(ino, &origin, Some(content)),
+            };
+            attached.map_err(cannot_store)?;
+        }
+        self.guard = None;
+        Ok(())
+    }
+
+    fn protect(&mut self) {
+        self.guard.get_or_insert_with(|| self.volume.store.begin_commit());
+    }
+
+    fn append(&mut self) -> Result<()> {
+        let backpressure = &self.volume.vfs.write.backpressure;
+        let bytes = std::mem::take(&mut self.batch_bytes);
+        if bytes == 0 {
+            return Ok(());
+        }
+
+        backpressure.admit(bytes).map_err(|error| {
+            cannot_store(error).with_hint(format!(
+                "the volume's disk must keep {} free; make room there, and for a cache check in \
+                 `cairn status` that its uploads succeed",
+                ByteSize(RESERVE_BYTES)
+            ))
+        })?;
+        self.volume.store.append(&std::mem::take(&mut self.batch)).map_err(cannot_store)?;
+        self.unsynced_bytes += bytes;
+        self.is_short_of_disk =
+            backpressure.is_short_of_disk(2 * BATCH_BYTES).map_err(cannot_store)?;
+        Ok(())
+    }
+
+    /// Waits as a write does: until a cache has room, or has shown that it can evict nothing.
+    fn flush_and_make_room(&mut self) -> Result<()> {
+        self.flush()?;
+        self.is_short_of_disk = false;
+
+        let volume = self.volume;
+        while volume
+            .vfs
+            .write
+            .backpressure
+            .awaits_eviction(2 * BATCH_BYTES)
+            .map_err(cannot_store)?
+        {
+            self.interruption.stop("the wait for space in the cache")?;
+            // A volume that is not mounted has no eviction thread.
+            let start = Instant::now();
+            if let Err(error) = volume.evictor.pass() {
+                tracing::warn!(%error, "cache eviction failed; retrying");
+            }
+            if volume.shutdown.wait(SPACE_POLL.max(start.elapsed())) {
+                return Err(failed("the volume is being closed"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a file that is still arriving its beginning as content, and waits for room.
+    fn commit_prefix(&mut self, ino: Ino, prefix: &[Subtree]) -> Result<()> {
+        let mut nodes = Vec::new();
+        let mut sink = |cid, data| {
+            nodes.push(Block { cid, data });
+            Ok(())
+        };
+        let mut builder = FileBuilder::new(Profile::UNIXFS_V1_2025);
+        prefix.iter().try_for_each(|part| builder.push(part.link, &mut sink)).map_err(failed)?;
+        let link = builder.finish(&mut sink).map_err(failed)?;
+
+        let below = prefix.iter().fold(0, |sum: u64, part| sum.saturating_add(part.blocks));
+        let blocks = below.saturating_add(nodes.len() as u64);
+        nodes.into_iter().try_for_each(|node| self.add(node))?;
+        let content = GraftContent { link, blocks, profile: FOREIGN.into() };
+        self.pending.push(Pending { ino, content, role: Role::Data(SetAttributes::default()) });
+        self.flush_and_make_room()
+    }
+
+    /// Returns the length of a leaf that this intake has stored, if the store still has it.
+    fn repeated_leaf(&mut self, id: &Cid) -> Result<Option<u64>> {
+        let Some(&len) = self.recent_leaves.get(id) else { return Ok(None) };
+        self.protect();
+        Ok(self.volume.store.contains(id).map_err(cannot_store)?.then_some(len))
+    }
+
+    fn add_leaf(&mut self, block: Block) -> Result<()> {
+        if self.recent_leaves.len() == RECENT_LEAVES {
+            self.recent_leaves.clear();
+        }
+        self.recent_leaves.insert(block.cid, block.data.len() as u64);
+        self.add(block)
+    }
+}
+
+/// Copies the blocks of one file while it is measured.
+struct Copier<'c, 'i> {
+    intake: &'c mut Intake<'i>,
+    source: Source<'c>,
+    /// The inode that can take a beginning of the content.
+    file: Option<Ino>,
+    /// The error of the volume that has stopped the copy.
+    failure: Option<Error>,
+}
+
+impl Copier<'_, '_> {
+    fn stop_on<T>(&mut self, result: Result<T>) -> Result<T, ContentError> {
+        result.map_err(|error| {
+            self.failure = Some(error);
+            ContentError::Io(std::io::ErrorKind::Other.into())
+        })
+    }
+}
+
+impl FileVisitor for Copier<'_, '_> {
+    fn load(&mut self, id: &Cid) -> Result<Bytes, ContentError> {
+        (self.source)(id)
+    }
+
+    fn raw_len(&mut self, id: &Cid) -> Result<u64, ContentError> {
+        let repeated = self.intake.repeated_leaf(id);
+        if let Some(len) = self.stop_on(repeated)? {
+            return Ok(len);
+        }
+
+        let data = (self.source)(id)?;
+        let len = data.len() as u64;
+        let added = self.intake.add_leaf(Block { cid: *id, data });
+        self.stop_on(added).map(|()| len)
+    }
+
+    fn leave_node(&mut self, id: &Cid, block: Bytes) -> Result<(), ContentError> {
+        let added = self.intake.add(Block { cid: *id, data: block });
+        self.stop_on(added)
+    }
+
+    fn reach(&mut self, prefix: &[Subtree]) -> Result<(), ContentError> {
+        let has_data = || prefix.iter().any(|part| part.link.size > 0);
+        let Some(ino) = self.file.filter(|_| self.intake.is_short_of_disk && has_data()) else {
+            return Ok(());
+        };
+        let committed = self.intake.commit_prefix(ino, prefix);
+        self.stop_on(committed)
+    }
+}
+
+/// Waits until the new files at `path` have the copies that their level requires, with their names.
+/// Returns why they lack them, if their policy lets that pass.
+pub(super) fn await_copies(
+    volume: &Volume,
+    path: &[u8],
+    progress: Progress<'_>,
+) -> Result<Option<String>> {
+    let synced = sync(volume, path, Patience::WhileUploading, progress).map_err(|error| {
+        let error =
+            error.after("the files are in place, but lack the copies that their policy requires");
+        error.with_hint("keep their source until `cairn sync` succeeds")
+    })?;
+    Ok(synced.waits)
+}

@@ -1,0 +1,136 @@
+//! Finds the files that keep a tree from being exported.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+
+use super::interruption::Interruption;
+use crate::archive::backup::manifest::Problems;
+use crate::content::{inline_block, parse_node};
+use crate::metadata::TreeView;
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::replication::ReplicationError;
+use crate::types::error::{Result, failed};
+use crate::types::{Cid, FileKind, Ino, cid};
+use crate::volume::{Volume, blocks};
+
+/// Number of blocks of one file that are not read again when they repeat.
+const RECENT_BLOCKS: usize = 1 << 16;
+
+/// Visits each path below `top` that has a content, with its inode and root.
+fn each_content(
+    view: &TreeView<'_>,
+    top: Ino,
+    visit: &mut dyn FnMut(&[u8], Ino, &Cid) -> Result<()>,
+) -> Result<()> {
+    let mut stack = vec![(Vec::new(), top)];
+    while let Some((path, ino)) = stack.pop() {
+        let inode = view.inode(ino).map_err(failed)?;
+        if let Some(root) = &inode.content {
+            visit(&path, ino, root)?;
+        }
+        if inode.kind == FileKind::Directory {
+            let separator: &[u8] = if path.is_empty() { b"" } else { b"/" };
+            let listed = view.each_entry(ino, &mut |name, child| {
+                stack.push(([&path, separator, name.as_bytes()].concat(), child));
+                std::ops::ControlFlow::Continue(())
+            });
+            listed.map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Visits the blocks of a content. `load` returns a node, or `None` for a block that it passes over.
+fn each_block<E: From<std::io::Error>>(
+    root: &Cid,
+    load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, E>,
+) -> Result<(), E> {
+    let mut seen = HashSet::new();
+    let mut stack = vec![*root];
+    while let Some(id) = stack.pop() {
+        if seen.len() == RECENT_BLOCKS {
+            seen.clear();
+        }
+        if !seen.insert(id) {
+            continue;
+        }
+        let block = inline_block(&id).map_or_else(|| load(&id), |block| Ok(Some(block)))?;
+        if let Some(block) = block.filter(|_| id.codec() == cid::DAG_PB) {
+            let node = parse_node(&id, &block).map_err(std::io::Error::other)?;
+            stack.extend(node.children().into_iter().rev());
+        }
+    }
+    Ok(())
+}
+
+/// The result of [`read_all`].
+#[derive(Default)]
+pub(super) struct Unreadable {
+    /// Files, and imported directories whose original nodes are lost.
+    pub inodes: HashSet<Ino>,
+    pub paths: Problems,
+}
+
+/// Reads every block below `top`, and returns the inodes for which that fails.
+pub(super) fn read_all(
+    volume: &Volume,
+    view: &TreeView<'_>,
+    top: Ino,
+    interruption: &Interruption,
+    progress: Progress<'_>,
+) -> Result<Unreadable> {
+    let mut unreadable = Unreadable::default();
+    let mut done = 0;
+    each_content(view, top, &mut |path, ino, root| {
+        let read = each_block(root, &mut |id| {
+            if !matches!(interruption.cause(), Ok(None)) {
+                return Err(ReplicationError::ShuttingDown);
+            }
+            let block =
+                blocks::fetch(volume, id).or_else(|_| volume.replicator.fetch_of(root, id))?;
+            done += block.len() as u64;
+            progress(ProgressReport { what: "bytes checked".into(), done, total: None });
+            Ok(Some(block))
+        });
+        interruption.stop("the export")?;
+
+        let error = match read {
+            Ok(()) => return Ok(()),
+            Err(error @ ReplicationError::ShuttingDown) => return Err(failed(error)),
+            Err(error) => error,
+        };
+        unreadable.inodes.insert(ino);
+        if view.inode(ino).map_err(failed)?.kind == FileKind::Directory {
+            unreadable.paths.add(path, format_args!("it is exported with a new CID: {error}"));
+        } else {
+            unreadable.paths.add(path, error);
+        }
+        Ok(())
+    })?;
+    Ok(unreadable)
+}
+
+/// Returns a path below `top` whose content has the block `wanted`. Only local nodes are read.
+/// The replicas of that content become suspect, if the block still cannot be read.
+pub(super) fn path_of_block(volume: &Volume, top: Ino, wanted: &Cid) -> Result<Option<Vec<u8>>> {
+    let view = volume.namespace.views.now().map_err(failed)?;
+    let mut found = None;
+    each_content(&view, top, &mut |path, _, root| {
+        let walked = each_block::<std::io::Error>(root, &mut |id| {
+            if id.hash() == wanted.hash() {
+                found.get_or_insert_with(|| (path.to_vec(), *root, *id));
+            }
+            let is_needed = found.is_none() && id.codec() == cid::DAG_PB;
+            // A node that cannot be read hides its leaves, which only makes the message less exact.
+            Ok(is_needed.then(|| volume.store.get(id).ok().flatten()).flatten())
+        });
+        walked.map_err(failed)
+    })?;
+
+    let Some((path, root, id)) = found else { return Ok(None) };
+    if let Err(error) = volume.replicator.fetch_of(&root, &id) {
+        tracing::debug!(%error, "a block is still unreadable");
+    }
+    Ok(Some(path))
+}

@@ -1,0 +1,224 @@
+//! `cairn inventory`: writes one row for each path, with its attributes and its copies.
+
+use std::collections::HashMap;
+
+use super::backup::interruption::Interruption;
+use super::backup::transfer::client_output;
+use super::operation::{Context, Operation, Registered, register};
+use super::restore_points::select::State;
+use crate::metadata::tabular::{ColumnType, Field, TableWriter, name_text};
+use crate::metadata::{CopyRecord, InodeRecord, TreeView};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::status::sql::{SavedTable, WriteInventory};
+use crate::replication::{CopyStates, CopyStatus};
+use crate::types::error::{Error, Result, failed, not_found};
+use crate::types::{FileKind, Ino, Name, printable};
+use crate::vfs::HIDDEN;
+use crate::volume::Volume;
+use crate::volume::lookup::{resolve, split_path, vfs_failure};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<WriteInventory>()];
+
+/// `docs/guide/inventory.md` describes them.
+const COLUMNS: [(&str, ColumnType); 18] = [
+    ("path", ColumnType::Text),
+    ("kind", ColumnType::Text),
+    ("size", ColumnType::Integer),
+    ("cid", ColumnType::Text),
+    ("modified", ColumnType::Time),
+    ("accessed", ColumnType::Time),
+    ("changed", ColumnType::Time),
+    ("created", ColumnType::Time),
+    ("owner", ColumnType::Text),
+    ("uid", ColumnType::Integer),
+    ("gid", ColumnType::Integer),
+    ("mode", ColumnType::Integer),
+    ("ino", ColumnType::Integer),
+    ("links", ColumnType::Integer),
+    ("link_target", ColumnType::Text),
+    ("good_copies", ColumnType::Integer),
+    ("target_copies", ColumnType::Integer),
+    ("copies", ColumnType::Copies),
+];
+
+/// Number of rows between progress reports.
+const PROGRESS_EVERY: u64 = 4096;
+const CACHED_OWNERS: usize = 4096;
+
+fn cannot_write(error: std::io::Error) -> Error {
+    failed(format!("cannot write the inventory: {error}"))
+}
+
+fn text(value: Option<&str>) -> Field<'_> {
+    value.map_or(Field::Null, |text| Field::Text(text.into()))
+}
+
+/// A directory whose entries are being listed.
+struct Frame {
+    ino: Ino,
+    /// The length of its path, with the slash that follows it.
+    path_len: usize,
+    page: std::vec::IntoIter<(Name, Ino)>,
+    after: Option<Name>,
+}
+
+impl Frame {
+    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
+        if self.page.len() == 0 {
+            let page = view.entries_after(self.ino, self.after.as_ref()).map_err(failed)?;
+            self.after = page.last().map(|(name, _)| name.clone());
+            self.page = page.into_iter();
+        }
+        Ok(self.page.next())
+    }
+}
+
+struct Lister<'l> {
+    volume: &'l Volume,
+    tree: &'l TreeView<'l>,
+    /// The view that has the present copies.
+    catalog: &'l TreeView<'l>,
+    states: CopyStates,
+    /// The names that this machine has for the owners.
+    owners: HashMap<u32, Option<String>>,
+    table: Box<dyn TableWriter>,
+    rows: u64,
+}
+
+impl Lister<'_> {
+    /// Lists `top`, whose path is `names`, and everything below it in name order. The root of the
+    /// volume has no path, and so no row.
+    fn list(
+        mut self,
+        top: Ino,
+        names: &[Name],
+        interruption: &Interruption,
+        progress: Progress<'_>,
+    ) -> Result<u64> {
+        let names: Vec<_> = names.iter().map(|name| name_text(name.as_bytes())).collect();
+        let mut path = names.join("/");
+        let mut stack = Vec::from_iter(self.visit(top, &mut path)?);
+
+        while let Some(frame) = stack.last_mut() {
+            let Some((name, ino)) = frame.next(self.tree)? else {
+                stack.pop();
+                continue;
+            };
+            if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
+                continue;
+            }
+            path.truncate(frame.path_len);
+            path.push_str(&name_text(name.as_bytes()));
+            stack.extend(self.visit(ino, &mut path)?);
+
+            if self.rows.is_multiple_of(PROGRESS_EVERY) {
+                interruption.stop("the inventory")?;
+                progress(ProgressReport {
+                    what: "paths listed".into(),
+                    done: self.rows,
+                    total: None,
+                });
+            }
+        }
+        self.table.finish().map_err(cannot_write)?;
+        Ok(self.rows)
+    }
+
+    /// Writes the row of an inode. For a directory, appends a slash to `path` and returns its frame.
+    fn visit(&mut self, ino: Ino, path: &mut String) -> Result<Option<Frame>> {
+        let inode = self.tree.inode(ino).map_err(failed)?;
+        if !path.is_empty() {
+            self.write_row(path, ino, &inode)?;
+            path.push('/');
+        }
+        let frame = Frame { ino, path_len: path.len(), page: Vec::new().into_iter(), after: None };
+        Ok((inode.kind == FileKind::Directory).then_some(frame))
+    }
+
+    fn write_row(&mut self, path: &str, ino: Ino, inode: &InodeRecord) -> Result<()> {
+        let is_file = inode.kind == FileKind::File;
+        let cid = self.volume.vfs.cids.leaf_cid(self.tree, ino, inode);
+        let cid =
+            cid.map_err(|error| vfs_failure(error, &printable(path)))?.map(|id| id.to_string());
+        let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
+
+        let root = inode.content.filter(|_| is_file);
+        let content =
+            root.map(|root| self.catalog.find_content(&root)).transpose().map_err(failed)?;
+        let content = content.flatten();
+        let status = |copy| Some((copy, self.states.status(copy)?));
+        let held: Vec<(&CopyRecord, _)> =
+            content.iter().flat_map(|content| &content.copies).filter_map(status).collect();
+        let copies: Vec<_> =
+            held.iter().map(|(copy, status)| (copy.backend.as_str(), status.name())).collect();
+        let is_good = |status: &CopyStatus| {
+            matches!(status, CopyStatus::Verified | CopyStatus::Claimed | CopyStatus::Draining)
+        };
+        let good_copies = held.iter().filter(|(_, status)| is_good(status)).count() as u64;
+        let if_stored = |field| if content.is_some() { field } else { Field::Null };
+
+        if self.owners.len() == CACHED_OWNERS {
+            self.owners.clear();
+        }
+        let owner = self.owners.entry(inode.uid).or_insert_with(|| {
+            nix::unistd::User::from_uid(inode.uid.into()).ok().flatten().map(|user| user.name)
+        });
+
+        let row: [Field<'_>; COLUMNS.len()] = [
+            Field::Text(path.into()),
+            Field::Text(inode.kind.as_str().into()),
+            Field::Integer(if is_file { inode.size.cast_signed() } else { 0 }),
+            text(cid.as_deref()),
+            Field::time(inode.mtime),
+            Field::time(inode.atime),
+            Field::time(inode.ctime),
+            Field::time(inode.btime),
+            text(owner.as_deref()),
+            Field::Integer(inode.uid.into()),
+            Field::Integer(inode.gid.into()),
+            Field::Integer(inode.mode.into()),
+            Field::Integer(ino.0.cast_signed()),
+            Field::Integer(inode.nlink.into()),
+            text(link_target.as_deref()),
+            if_stored(Field::Integer(good_copies.cast_signed())),
+            content.as_ref().map_or(Field::Null, |content| Field::Integer(content.target.into())),
+            if_stored(Field::Copies(&copies)),
+        ];
+        self.rows += 1;
+        self.table.push(&row).map_err(cannot_write)
+    }
+}
+
+impl Operation for WriteInventory {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<SavedTable> {
+        let (names, label) = split_path(&self.path)?;
+        let state = self.at.as_deref().map(|at| State::select(volume, at)).transpose()?;
+        let state = state.filter(|state| !state.is_current());
+        let interruption = Interruption::of_client(volume, client);
+
+        let mut list = |tree: &TreeView<'_>, catalog: &TreeView<'_>, top| {
+            let out = client_output(client, self.fd)?;
+            let lister = Lister {
+                volume,
+                tree,
+                catalog,
+                states: volume.replicator.copy_states(),
+                owners: HashMap::new(),
+                table: self.format.writer(out, &COLUMNS).map_err(cannot_write)?,
+                rows: 0,
+            };
+            lister.list(top, &names, &interruption, progress)
+        };
+        let rows = if let Some(state) = &state {
+            let (view, top) = state.open(volume, &names)?;
+            let missing =
+                || not_found(format!("{label} did not exist at {}", printable(&state.name)));
+            list(&view, &volume.namespace.views.now().map_err(failed)?, top.ok_or_else(missing)?)?
+        } else {
+            let top = resolve(volume, &self.path)?.0;
+            let view = volume.vfs.cuts.cut(top).map_err(|error| vfs_failure(error, &label))?.view;
+            list(&view, &view, top)?
+        };
+        Ok(SavedTable { rows, format: self.format, at: state.map(|state| state.moment()) })
+    }
+}

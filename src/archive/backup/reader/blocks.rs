@@ -1,0 +1,124 @@
+//! Supplies the blocks of a backup in the order of its files.
+//!
+//! A part is read as a whole, and its blocks may belong to many files. Those that a later file needs
+//! wait in the temporary database, so each part is usually read once.
+
+use bytes::Bytes;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use super::{Piece, Reader, missing};
+use crate::archive::backup::error::{Result, catch_damage};
+use crate::archive::backup::index::Index;
+use crate::archive::backup::manifest::Entry;
+use crate::content::inline_block;
+use crate::types::{Cid, cid};
+
+/// `expected` counts the files that still need each leaf, and has the last one that was counted.
+const SCHEMA: &str = "
+    CREATE TABLE expected (cid BLOB PRIMARY KEY, files INTEGER, last INTEGER) WITHOUT ROWID;
+    CREATE TABLE waiting (cid BLOB UNIQUE, data BLOB);";
+
+/// Before a part is read, the oldest blocks beyond this size are dropped. Their parts are read again.
+const MAX_WAITING_BYTES: u64 = 512 << 20;
+
+pub(in crate::archive::backup) struct OrderedBlocks {
+    files: i64,
+    waiting_bytes: u64,
+}
+
+impl OrderedBlocks {
+    pub fn new(reader: &Reader<'_>) -> Result<Self> {
+        reader.index.db.execute_batch(SCHEMA)?;
+        Ok(Self { files: 0, waiting_bytes: 0 })
+    }
+
+    /// Announces that the data of `entry`, if it has any, is going to be loaded.
+    pub fn expect(&mut self, reader: &mut Reader<'_>, entry: &Entry) -> Result<()> {
+        let Some(file) = entry.data() else { return Ok(()) };
+        self.files += 1;
+
+        let mut count = |index: &Index, piece| {
+            if let Piece::Leaf { cid, .. } = piece {
+                let sql = "INSERT INTO expected VALUES (?1, 1, ?2)
+                           ON CONFLICT DO UPDATE SET files = files + 1, last = ?2 WHERE last <> ?2";
+                index.db.prepare_cached(sql)?.execute(params![cid::bytes(&cid), self.files])?;
+            }
+            Ok(())
+        };
+        let walked = file.node_cid().and_then(|root| reader.pieces(root, file.size, &mut count));
+        if let Err(reason) = catch_damage(walked)? {
+            // Loading the file reports it.
+            tracing::debug!(reason, "a file of a backup lacks blocks");
+        }
+        Ok(())
+    }
+
+    /// Returns a verified block. Fails with `Damaged` if no part has it intact.
+    pub fn load(&mut self, reader: &mut Reader<'_>, id: &Cid) -> Result<Bytes> {
+        if inline_block(id).is_some() || !reader.is_in_data_part(id)? {
+            return reader.block(id);
+        }
+        let key = cid::bytes(id);
+        let used = "UPDATE expected SET files = files - 1 WHERE cid = ? RETURNING files";
+        let left: Option<i64> =
+            reader.index.db.prepare_cached(used)?.query_row([&key], |row| row.get(0)).optional()?;
+
+        let mut select =
+            reader.index.db.prepare_cached("SELECT data FROM waiting WHERE cid = ?")?;
+        let waiting: Option<Vec<u8>> = select.query_row([&key], |row| row.get(0)).optional()?;
+        drop(select);
+        if let Some(data) = waiting {
+            if left.is_none_or(|files| files <= 0) {
+                reader
+                    .index
+                    .db
+                    .prepare_cached("DELETE FROM waiting WHERE cid = ?")?
+                    .execute([&key])?;
+                self.waiting_bytes -= data.len() as u64;
+            }
+            return Ok(data.into());
+        }
+
+        for part in reader.index.holders(id)? {
+            if let Some(data) = self.read_part(reader, part, id)? {
+                return Ok(data);
+            }
+        }
+        Err(missing(id))
+    }
+
+    /// Keeps the expected blocks of a part, and returns the block `id` if the part has it intact.
+    fn read_part(
+        &mut self,
+        reader: &mut Reader<'_>,
+        part: usize,
+        id: &Cid,
+    ) -> Result<Option<Bytes>> {
+        self.drop_oldest(&reader.index.db)?;
+
+        let mut found = None;
+        reader.read_part(part, &mut |index, block| {
+            let sql = "INSERT OR IGNORE INTO waiting
+                       SELECT cid, ?2 FROM expected WHERE cid = ?1 AND files > 0";
+            let row = params![cid::bytes(&block.cid), block.data.as_ref()];
+            if index.db.prepare_cached(sql)?.execute(row)? > 0 {
+                self.waiting_bytes += block.data.len() as u64;
+            }
+            if block.cid == *id {
+                found = Some(block.data);
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    fn drop_oldest(&mut self, db: &Connection) -> Result<()> {
+        let sql = "DELETE FROM waiting WHERE rowid = (SELECT min(rowid) FROM waiting)
+                   RETURNING length(data)";
+        while self.waiting_bytes > MAX_WAITING_BYTES {
+            let len: u32 = db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
+            self.waiting_bytes -= u64::from(len);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! Compares a file of the destination with one of the backup. Holes are not read.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
+
+use crate::archive::backup::Progress;
+use crate::archive::backup::error::Result;
+use crate::archive::backup::manifest::Entry;
+use crate::archive::backup::reader::{Piece, Reader, leaf_content};
+use crate::content::{Profile, leaf};
+use crate::types::{Block, Cid, cid};
+
+/// Bytes that are read at a time where zeros are expected.
+const CHUNK: u64 = 1 << 20;
+
+/// Returns a range of a file, or `None` if it cannot be read.
+fn read_range(file: &File, offset: u64, len: u64) -> Option<Vec<u8>> {
+    let mut data = vec![0; usize::try_from(len).ok().filter(|len| *len <= Block::MAX_LEN)?];
+    file.read_exact_at(&mut data, offset).ok().map(|()| data)
+}
+
+/// Returns whether a range of a file hashes to a leaf. A dag-pb leaf that another program encoded
+/// may not.
+pub(super) fn has_leaf(file: &File, offset: u64, len: u64, id: &Cid) -> bool {
+    let Some(data) = read_range(file, offset, len) else { return false };
+    if id.codec() == cid::RAW {
+        return cid::verify(id, &data) == cid::Verdict::Match;
+    }
+    leaf(&Profile::UNIXFS_V0_2015, &data).0.cid.hash() == id.hash()
+}
+
+/// Returns whether a file has no byte other than zero in `range`, which may exceed its end.
+pub(super) fn has_only_zeros(
+    file: &File,
+    range: Range<u64>,
+    progress: Progress<'_>,
+) -> Result<bool> {
+    let mut offset = range.start;
+    let mut buffer = Vec::new();
+    while offset < range.end {
+        match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+            Ok(data) if data < range.end => offset = data,
+            Ok(_) | Err(Errno::NXIO) => break,
+            // A filesystem that cannot find holes has to read them.
+            Err(_) => {}
+        }
+
+        progress("bytes compared", offset, None)?;
+        buffer.resize(CHUNK.min(range.end - offset) as usize, 0);
+        match file.read_at(&mut buffer, offset) {
+            Ok(0) => break,
+            Ok(len) if buffer[..len].iter().all(|byte| *byte == 0) => offset += len as u64,
+            _ => return Ok(false),
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether a file of the entry's size has its content.
+pub(super) fn has_content(
+    reader: &mut Reader<'_>,
+    file: &File,
+    entry: &Entry,
+    progress: Progress<'_>,
+) -> Result<bool> {
+    let has_bytes = |offset, data: &[u8]| {
+        read_range(file, offset, data.len() as u64).is_some_and(|found| found == data)
+    };
+    let mut is_same = true;
+    let mut undecided = Vec::new();
+    let mut end = 0;
+
+    reader.pieces(entry.node_cid()?, entry.size, &mut |_, piece| {
+        let range = piece.range();
+        is_same = is_same && has_only_zeros(file, end..range.start, progress)?;
+        end = range.end;
+        if !is_same {
+            return Ok(());
+        }
+
+        progress("bytes compared", range.start, None)?;
+        match piece {
+            Piece::Loaded { offset, data, .. } => is_same = has_bytes(offset, &data),
+            Piece::Leaf { cid, offset, len } if has_leaf(file, offset, len, &cid) => {}
+            Piece::Leaf { cid, offset, .. } if cid.codec() != cid::RAW => {
+                undecided.push((cid, offset));
+            }
+            Piece::Leaf { .. } => is_same = false,
+        }
+        Ok(())
+    })?;
+    is_same = is_same && has_only_zeros(file, end..entry.size, progress)?;
+
+    for (cid, offset) in undecided {
+        is_same = is_same && {
+            let block = Block { cid, data: reader.block(&cid)? };
+            has_bytes(offset, &leaf_content(&block)?)
+        };
+    }
+    Ok(is_same)
+}

@@ -1,0 +1,120 @@
+//! Keeps the CIDs of imported data when a backup is restored into a mount.
+//!
+//! Bytes that are written to a mount get the DAG of the volume's profile. A file with any other DAG
+//! is therefore *grafted*: the volume creates it from the backup's blocks, under the temporary name
+//! that it would have been written to. The origins of imported inodes go the same way.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::backup::error::{BackupError, Result};
+use crate::archive::backup::reader::Reader;
+use crate::content::{ContentError, FileVisitor, Node, Profile, parse_node, visit_file};
+use crate::metadata::Origin;
+use crate::types::{Cid, cid};
+
+/// A change that only the volume can make.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Graft {
+    /// The path from the top of the destination.
+    pub path: Vec<u8>,
+    pub change: GraftChange,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum GraftChange {
+    /// Creates a private file with this content, under its own policy unless that is empty.
+    File { root: String, policy: String },
+    /// Records the origin of an existing inode, and for a directory the root of its block file.
+    Origin { origin: Origin, blocks: Option<String> },
+}
+
+/// Why one graft was not made.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum GraftFailure {
+    /// The backup lacks a block.
+    Damaged(String),
+    /// The destination does not take it.
+    Refused(String),
+}
+
+impl std::fmt::Display for GraftFailure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self::Damaged(reason) | Self::Refused(reason)) = self;
+        f.write_str(reason)
+    }
+}
+
+/// The volume that the destination is in.
+pub(crate) trait Grafter {
+    /// Returns the profile of the files that are written to the mount.
+    fn profile(&self) -> Profile;
+
+    /// Returns why the volume takes no grafts from this process, if so.
+    fn obstacle(&self) -> Option<&str>;
+
+    /// Makes the grafts below the directory `top`, with blocks from `load`. Returns the failure of
+    /// each one, if any.
+    fn graft(
+        &self,
+        top: &Path,
+        grafts: Vec<Graft>,
+        load: &mut dyn FnMut(&Cid) -> Result<Bytes>,
+    ) -> Result<Vec<Option<GraftFailure>>>;
+}
+
+/// Supplies the nodes of a file without reading a leaf.
+struct Nodes<'n, 't> {
+    reader: &'n mut Reader<'t>,
+    /// The lengths of the raw leaves that the open nodes declare.
+    declared: HashMap<Cid, u64>,
+    size: u64,
+    has_other_leaves: bool,
+}
+
+impl FileVisitor for Nodes<'_, '_> {
+    fn load(&mut self, id: &Cid) -> Result<Bytes, ContentError> {
+        if self.reader.is_in_data_part(id)? {
+            self.has_other_leaves = true;
+            return Err(ContentError::Missing(*id));
+        }
+        let block = self.reader.block(id)?;
+        if let Node::File { links, .. } = parse_node(id, &block)? {
+            let leaves = links.iter().filter(|link| link.cid.codec() == cid::RAW);
+            self.declared.extend(leaves.map(|link| (link.cid, link.size)));
+        }
+        Ok(block)
+    }
+
+    fn raw_len(&mut self, id: &Cid) -> Result<u64, ContentError> {
+        // Only the root has no parent. In a profile's tree, no node has both leaves and nodes.
+        Ok(self.declared.get(id).copied().unwrap_or(self.size))
+    }
+
+    fn leave_node(&mut self, _id: &Cid, _block: Bytes) -> Result<(), ContentError> {
+        self.declared.clear();
+        Ok(())
+    }
+}
+
+/// Returns whether the bytes of a file are known to get its CID `root` again under `profile`.
+pub(super) fn keeps_its_cid(
+    reader: &mut Reader<'_>,
+    root: &Cid,
+    size: u64,
+    profile: &Profile,
+) -> Result<bool> {
+    let mut nodes = Nodes { reader, declared: HashMap::new(), size, has_other_leaves: false };
+    match visit_file(root, &mut nodes) {
+        Ok(measured) => Ok(measured.profile == Some(*profile)),
+        Err(ContentError::Malformed { .. }) => Ok(false),
+        Err(_) if nodes.has_other_leaves => Ok(false),
+        Err(error) => Err(BackupError::from(error)),
+    }
+}

@@ -1,0 +1,175 @@
+//! The plain directory into which a backup is restored, or an archive extracted.
+//!
+//! Another user may own it and change it meanwhile, and an archive may hold any link. So every name is reached through open
+//! directories, and no symbolic link below the top is followed.
+
+use std::cell::RefCell;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+use rustix::io::Errno;
+
+use crate::archive::backup::error::{BackupError, Result};
+use crate::runtime::{Directory, if_exists, open_entry, rename_new};
+use crate::types::{FileKind, printable};
+
+/// The path of one name. It is valid while this value exists.
+pub(super) struct Place {
+    _directory: Rc<Directory>,
+    path: PathBuf,
+}
+
+impl std::ops::Deref for Place {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.path
+    }
+}
+
+/// Opens a name for reading, without following a link or waiting for the writer of a FIFO.
+pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
+}
+
+pub(super) struct Destination {
+    pub path: PathBuf,
+    /// `None` while it does not exist.
+    top: Option<Directory>,
+    /// The directory that was used last, which is usually the next one too.
+    last: RefCell<Option<(PathBuf, Rc<Directory>)>>,
+}
+
+impl Destination {
+    pub fn open(path: &Path) -> Result<Self> {
+        let top = match Directory::open(path) {
+            Ok(top) => Some(top),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) if error.kind() == ErrorKind::NotADirectory => {
+                return Err(BackupError::Usage(format!(
+                    "{} is not a directory\nhint: --to names the directory that gets the files",
+                    printable(&path.to_string_lossy())
+                )));
+            }
+            Err(error) => return Err(BackupError::at(path)(error)),
+        };
+        Ok(Self { path: path.to_owned(), top, last: RefCell::default() })
+    }
+
+    pub fn exists(&self) -> bool {
+        self.top.is_some()
+    }
+
+    /// Creates the top if it is missing.
+    pub fn create(&mut self, mode: u32) -> Result<()> {
+        if self.top.is_none() {
+            self.top =
+                Some(Directory::create_all(&self.path, mode).map_err(BackupError::at(&self.path))?);
+        }
+        Ok(())
+    }
+
+    /// Opens the directory at a relative path, which is empty for the top.
+    pub fn directory(&self, path: &[u8]) -> io::Result<Rc<Directory>> {
+        let path = Path::new(OsStr::from_bytes(path));
+        let mut last = self.last.borrow_mut();
+        if let Some((_, directory)) = last.as_ref().filter(|(known, _)| known == path) {
+            return Ok(Rc::clone(directory));
+        }
+
+        let directory = Rc::new(self.top.as_ref().ok_or(Errno::NOENT)?.below(path)?);
+        *last = Some((path.to_owned(), Rc::clone(&directory)));
+        Ok(directory)
+    }
+
+    pub fn place(&self, path: &[u8]) -> io::Result<Place> {
+        let path = Path::new(OsStr::from_bytes(path));
+        let directory = self.directory(path.parent().unwrap_or(path).as_os_str().as_bytes())?;
+        let path = directory.entry(path.file_name().unwrap_or_default());
+        Ok(Place { _directory: directory, path })
+    }
+}
+
+pub(super) fn kind_of(metadata: &Metadata) -> FileKind {
+    match metadata.file_type() {
+        kind if kind.is_dir() => FileKind::Directory,
+        kind if kind.is_symlink() => FileKind::Symlink,
+        kind if kind.is_fifo() => FileKind::Fifo,
+        kind if kind.is_socket() => FileKind::Socket,
+        kind if kind.is_char_device() => FileKind::CharDevice,
+        kind if kind.is_block_device() => FileKind::BlockDevice,
+        _ => FileKind::File,
+    }
+}
+
+/// Returns whether an error of the destination leaves other names usable.
+pub(super) fn is_about_one_name(error: &io::Error) -> bool {
+    let is_general = matches!(
+        error.kind(),
+        ErrorKind::StorageFull
+            | ErrorKind::QuotaExceeded
+            | ErrorKind::ReadOnlyFilesystem
+            | ErrorKind::NotConnected
+    );
+    // An error of the source has its path added, and so no error number.
+    !is_general && error.raw_os_error().is_some()
+}
+
+/// The error for a name at which another program has put something else meanwhile.
+pub(super) fn replaced() -> io::Error {
+    Errno::STALE.into()
+}
+
+pub(super) fn remove_if_present(path: &Path) -> io::Result<()> {
+    if_exists(fs::remove_file(path)).map(drop)
+}
+
+/// Gives a finished temporary file its name. Without `replace`, an existing name is kept.
+pub(super) fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
+    if replace { fs::rename(from, to) } else { rename_new(from, to) }
+}
+
+/// Creates and opens a private entry that has no content. `target` is that of a symbolic link, and
+/// `rdev` the number of a device.
+pub(super) fn create_empty(
+    path: &Path,
+    kind: FileKind,
+    target: &[u8],
+    rdev: u32,
+) -> io::Result<File> {
+    let node = |kind| mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, rdev.into());
+    match kind {
+        FileKind::Symlink => symlink(OsStr::from_bytes(target), path)?,
+        FileKind::Fifo => node(FileType::Fifo)?,
+        FileKind::Socket => node(FileType::Socket)?,
+        FileKind::CharDevice => node(FileType::CharacterDevice)?,
+        FileKind::BlockDevice => node(FileType::BlockDevice)?,
+        _ => return File::options().write(true).create_new(true).mode(0o600).open(path),
+    }
+
+    let created = File::from(open_entry(path)?);
+    let found = created.metadata()?;
+    let is_device = matches!(kind, FileKind::CharDevice | FileKind::BlockDevice);
+    let is_same = kind_of(&found) == kind
+        && found.nlink() == 1
+        && (!is_device || found.rdev() == u64::from(rdev));
+    if is_same { Ok(created) } else { Err(replaced()) }
+}
+
+/// Opens a file that was written for its attributes, and closes it. Some filesystems set the
+/// modification time on that close.
+pub(super) fn close_written(file: File) -> io::Result<File> {
+    let path = crate::runtime::descriptor_path(&file);
+    File::options().read(true).custom_flags(libc::O_PATH).open(path)
+}
+
+/// Returns whether a relative path is `top`, or lies below it.
+pub(super) fn is_within(path: &[u8], top: &[u8]) -> bool {
+    top.is_empty() || path.strip_prefix(top).is_some_and(|rest| matches!(rest, [] | [b'/', ..]))
+}

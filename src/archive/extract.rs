@@ -1,0 +1,454 @@
+//! Writes the tree of an archive to a plain directory, without a volume.
+//!
+//! A file is written under a temporary name and renamed when it is complete. Directories get their
+//! attributes last, because a mode may forbid creating the entries below.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::ops::ControlFlow;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use rusqlite::{Connection, OptionalExtension, params};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
+use serde::{Deserialize, Serialize};
+
+use super::backup::Progress;
+use super::backup::error::{BackupError, Result};
+use super::backup::manifest::Problems;
+use super::destination::{
+    Destination, close_written, create_empty, is_about_one_name, is_within, publish,
+    remove_if_present,
+};
+use super::error::ArchiveError;
+use super::node::ImportNode;
+use super::tree::{Step, Tree};
+use crate::content::{ContentError, Link, Node, Run, parse_node, runs, zeros_for};
+use crate::runtime::{Refusal, SavedAttributes, Writeback, descriptor_path, if_exists};
+use crate::types::{Block, Cid, FileKind, Timestamp, acl, printable_path};
+
+/// `names` has a path of each node that a hard link may refer to.
+const SCHEMA: &str = "
+    PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
+    CREATE TABLE names (node INTEGER PRIMARY KEY, path BLOB);
+    CREATE TABLE directories (path BLOB, attributes BLOB);";
+
+pub(crate) struct Options {
+    pub destination: PathBuf,
+    /// Extract only these paths and everything below them; everything if empty.
+    pub paths: Vec<Vec<u8>>,
+    /// Replace existing files, and set the attributes of existing directories.
+    pub overwrite: bool,
+}
+
+/// The result of an extraction.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Extracted {
+    /// Number of names created, other than directories.
+    pub files: u64,
+    pub bytes: u64,
+    /// Paths that the archive cannot supply.
+    pub damaged: Problems,
+    /// Paths that could not be created in the destination.
+    pub failed: Problems,
+    /// Attributes that could not be set.
+    pub warnings: Problems,
+    /// The requested paths that are not in the archive.
+    pub not_found: Vec<String>,
+}
+
+/// What an archive says about a node. Only its metadata has an owner, and then all the rest too.
+#[derive(Serialize, Deserialize)]
+struct Attributes {
+    owner: Option<(u32, u32)>,
+    mode: Option<u32>,
+    atime: Option<Timestamp>,
+    mtime: Option<Timestamp>,
+    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Attributes {
+    fn of(node: &ImportNode) -> Self {
+        let ImportNode { mode, atime, mtime, .. } = *node;
+        Self { owner: node.uid.zip(node.gid), mode, atime, mtime, xattrs: node.xattrs.clone() }
+    }
+
+    fn apply(self, file: impl AsFd) -> Vec<Refusal> {
+        if let Self {
+            owner: Some((uid, gid)),
+            mode: Some(mode),
+            atime: Some(atime),
+            mtime: Some(mtime),
+            xattrs,
+        } = self
+        {
+            let mut refusals = SavedAttributes { uid, gid, mode, atime, mtime, xattrs }.apply(file);
+            // Only root can give files away, so for other users that failure is expected.
+            let is_root = rustix::process::geteuid().is_root();
+            refusals.retain(|refusal| is_root || refusal.attribute != Refusal::OWNER);
+            return refusals;
+        }
+
+        let set = self.set_mode_and_time(&descriptor_path(&file));
+        Vec::from_iter(
+            set.err().map(|error| Refusal { attribute: "the mode or time".into(), error }),
+        )
+    }
+
+    /// Sets the attributes that `UnixFS` itself can hold.
+    fn set_mode_and_time(&self, path: &Path) -> io::Result<()> {
+        if let Some(mode) = self.mode
+            && !fs::metadata(path)?.is_symlink()
+        {
+            // A program would run as whoever extracted it.
+            fs::set_permissions(path, Permissions::from_mode(mode & !acl::SETUID_AND_SETGID))?;
+        }
+        let Some(mtime) = self.mtime else { return Ok(()) };
+        let times = Timestamps {
+            last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+            last_modification: Timespec {
+                tv_sec: mtime.seconds,
+                tv_nsec: mtime.nanoseconds.into(),
+            },
+        };
+        Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::empty())?)
+    }
+}
+
+/// Returns the mode to create a node with. One with a saved mode is private until it gets that, and
+/// any other follows the umask.
+fn initial_mode(node: &ImportNode) -> u32 {
+    let usual = if node.kind == FileKind::Directory { 0o777 } else { 0o666 };
+    if node.mode.is_some() { usual & 0o700 } else { usual }
+}
+
+fn archive_failure(error: ArchiveError) -> BackupError {
+    let text = error.to_string();
+    if error.is_damage() { BackupError::Damaged(text) } else { BackupError::Failed(text) }
+}
+
+struct Extractor<'e, 'p> {
+    tree: &'e Tree<'e>,
+    options: &'e Options,
+    destination: Destination,
+    db: Connection,
+    /// The name of the file that is being written.
+    temporary: String,
+    /// Whether the archive has each of the requested paths.
+    is_found: Vec<bool>,
+    nodes: u64,
+    written_bytes: u64,
+    report: Extracted,
+    progress: Progress<'p>,
+}
+
+impl Extractor<'_, '_> {
+    /// Returns whether `path` was requested, or with `may_have_entries` leads to one that was.
+    fn selects(&mut self, path: &[u8], may_have_entries: bool) -> bool {
+        let mut is_selected = self.options.paths.is_empty();
+        // A path may also be requested as a listing prints it.
+        let listed = if is_selected { String::new() } else { printable_path(path) };
+        for (wanted, is_found) in self.options.paths.iter().zip(&mut self.is_found) {
+            for path in [path, listed.as_bytes()] {
+                *is_found |= is_within(path, wanted);
+                is_selected |=
+                    is_within(path, wanted) || may_have_entries && is_within(wanted, path);
+            }
+        }
+        is_selected
+    }
+
+    /// Records a failure that affects only one name, and returns any other.
+    fn confine(&mut self, path: &[u8], result: Result<()>) -> Result<()> {
+        match result {
+            Err(BackupError::Damaged(reason)) => self.report.damaged.add(path, reason),
+            Err(BackupError::Io(error)) if error.kind() == ErrorKind::AlreadyExists => {
+                self.report.failed.add(path, "it exists, and only --overwrite replaces it");
+            }
+            Err(BackupError::Io(error)) if is_about_one_name(&error) => {
+                self.report.failed.add(path, error);
+            }
+            Err(BackupError::Io(error)) => {
+                let path = printable_path(path);
+                return Err(BackupError::Failed(format!("cannot write {path}: {error}")));
+            }
+            other => return other,
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, step: Step) -> Result<u64> {
+        match step {
+            Step::Make { path, node, .. } => {
+                self.nodes += 1;
+                let path = self.tree.file_path(&path, node.kind);
+                self.create(&path, &node, self.nodes)?;
+            }
+            Step::Link { path, node, original, .. } => {
+                self.create(&path.to_bytes(), &original, node)?;
+            }
+            Step::Lost { path, reason } => {
+                let path = path.to_bytes();
+                if self.selects(&path, true) {
+                    self.report.damaged.add(&path, reason);
+                }
+            }
+            Step::Filled { .. } | Step::Origin { .. } => {}
+        }
+        Ok(self.nodes)
+    }
+
+    /// Creates a name of the node with the number `id`, if it is selected.
+    fn create(&mut self, path: &[u8], node: &ImportNode, id: u64) -> Result<()> {
+        let is_directory = node.kind == FileKind::Directory;
+        if path.is_empty() {
+            return self.create_top(node);
+        }
+        if !self.selects(path, is_directory) {
+            return Ok(());
+        }
+
+        self.destination.create(0o777)?;
+        (self.progress)("bytes extracted", self.written_bytes, None)?;
+        let created = if is_directory {
+            self.create_directory(path, node)
+        } else {
+            self.create_name(path, node, id)
+        };
+        self.confine(path, created)
+    }
+
+    /// A top that has entries may be a home directory or `/tmp`, whose attributes must stay.
+    fn create_top(&mut self, node: &ImportNode) -> Result<()> {
+        self.destination.create(initial_mode(node))?;
+        let top = self.destination.directory(b"")?;
+        let is_empty = fs::read_dir(top.itself())?.next().is_none();
+        // Someone else's empty directory, such as a new disk's root, is not given away either.
+        let is_own = top.itself().metadata()?.uid() == rustix::process::geteuid().as_raw();
+        self.use_directory(b"", node, is_empty && is_own)
+    }
+
+    fn create_directory(&mut self, path: &[u8], node: &ImportNode) -> Result<()> {
+        let place = self.destination.place(path)?;
+        let found = if_exists(place.symlink_metadata())?;
+        if found.as_ref().is_some_and(fs::Metadata::is_dir) {
+            return self.use_directory(path, node, self.options.overwrite);
+        }
+
+        if found.is_some() && self.options.overwrite {
+            fs::remove_file(&*place)?;
+        }
+        DirBuilder::new().mode(initial_mode(node)).create(&*place)?;
+        self.use_directory(path, node, true)
+    }
+
+    /// Keeps out of a directory those whom its saved mode keeps out, and notes its attributes for the
+    /// end. Without `sets_attributes`, it only warns of such users.
+    fn use_directory(
+        &mut self,
+        path: &[u8],
+        node: &ImportNode,
+        sets_attributes: bool,
+    ) -> Result<()> {
+        if let Some(mode) = node.mode {
+            let directory = self.destination.directory(path)?;
+            let present = directory.itself().metadata()?.mode() & 0o7777;
+            let private = Permissions::from_mode(present & !0o077);
+            if present & !mode & 0o011 != 0
+                && (!sets_attributes || fs::set_permissions(directory.itself(), private).is_err())
+            {
+                let reason = format!(
+                    "this directory keeps its permissions, so it lets in users whom the archive's \
+                     mode {:o} keeps out",
+                    mode & 0o777
+                );
+                self.report.warnings.add(path, reason);
+            }
+        }
+
+        if sets_attributes && (node.mode.is_some() || node.mtime.is_some()) {
+            let attributes = serde_json::to_vec(&Attributes::of(node))?;
+            let mut insert = self.db.prepare_cached("INSERT INTO directories VALUES (?, ?)")?;
+            insert.execute(params![path, attributes])?;
+        }
+        Ok(())
+    }
+
+    /// Creates a name that is no directory.
+    fn create_name(&mut self, path: &[u8], node: &ImportNode, id: u64) -> Result<()> {
+        let place = self.destination.place(path)?;
+        let found = if_exists(place.symlink_metadata())?;
+        if found.as_ref().is_some_and(fs::Metadata::is_dir) {
+            self.report.failed.add(path, "a directory has this name and is not replaced");
+            return Ok(());
+        }
+        let exists = found.is_some();
+        if exists && !self.options.overwrite {
+            return Err(io::Error::from(ErrorKind::AlreadyExists).into());
+        }
+
+        let temporary = place.with_file_name(&self.temporary);
+        let created = self.create_temporary(&temporary, path, node, id, exists);
+        if let Err(error) = created.and_then(|()| Ok(publish(&temporary, &place, exists)?)) {
+            remove_if_present(&temporary)?;
+            return Err(error);
+        }
+
+        // Only the metadata has hard links, and owners.
+        if node.uid.is_some() {
+            let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO names VALUES (?, ?)")?;
+            insert.execute(params![id.cast_signed(), path])?;
+        }
+        self.report.files += 1;
+        self.report.bytes += node.content.as_ref().map_or(0, |content| content.link.size);
+        Ok(())
+    }
+
+    /// Creates the entry for `path` at `temporary`. One that `replaces` another is synced first.
+    fn create_temporary(
+        &mut self,
+        temporary: &Path,
+        path: &[u8],
+        node: &ImportNode,
+        id: u64,
+        replaces: bool,
+    ) -> Result<()> {
+        let first_name: Option<Vec<u8>> =
+            (self.db.prepare_cached("SELECT path FROM names WHERE node = ?")?)
+                .query_row([id.cast_signed()], |row| row.get(0))
+                .optional()?;
+        if let Some(first_name) = first_name {
+            return Ok(fs::hard_link(&*self.destination.place(&first_name)?, temporary)?);
+        }
+
+        let created = if let Some(content) = &node.content {
+            let file = create_file(temporary, node)?;
+            self.write_content(&file, &content.link)?;
+            if replaces {
+                file.sync_all()?;
+            }
+            close_written(file)?
+        } else if node.kind == FileKind::File {
+            create_file(temporary, node)?
+        } else {
+            create_empty(temporary, node.kind, &node.target, node.rdev)?
+        };
+        for refusal in Attributes::of(node).apply(created) {
+            self.report.warnings.add(path, refusal);
+        }
+        Ok(())
+    }
+
+    /// Writes the leaves of a file, and leaves its zeros as holes.
+    fn write_content(&mut self, file: &File, root: &Link) -> Result<()> {
+        let archive = self.tree.archive();
+        let mut writeback = Writeback::default();
+        let mut end = 0;
+        // A dag-pb leaf is loaded to recognise it, and its data is needed right after that.
+        let last_loaded = std::cell::Cell::new(None::<Block>);
+        let read = |id: &Cid| archive.load(id).map_err(archive_failure);
+
+        let mut load = |id: &Cid| -> Result<Bytes, ContentError> {
+            let data = read(id)?;
+            last_loaded.set(Some(Block { cid: *id, data: data.clone() }));
+            Ok(data)
+        };
+        let mut write = |run| {
+            let Run::Leaf(span) = run else { return Ok(ControlFlow::Continue(())) };
+            let known = last_loaded.take().filter(|block| block.cid == span.cid);
+            let block = known.map_or_else(|| read(&span.cid), |block| Ok(block.data))?;
+            let (Node::Raw(data) | Node::File { data, .. }) = parse_node(&span.cid, &block)? else {
+                return Err(ContentError::Missing(span.cid));
+            };
+
+            if data.iter().any(|byte| *byte != 0) {
+                file.write_all_at(&data, span.offset).map_err(ContentError::Io)?;
+                writeback.wrote(file, span.offset, data.len());
+                end = span.offset + span.len;
+            }
+            self.written_bytes += span.len;
+            (self.progress)("bytes extracted", self.written_bytes, None)?;
+            Ok(ControlFlow::Continue(()))
+        };
+        let zeros = (root.size > Block::MAX_LEN as u64).then(|| zeros_for(&root.cid));
+        let whole = 0..root.size;
+        runs(root, &[whole], zeros, &mut load, &mut write)?;
+
+        if end < root.size {
+            file.set_len(root.size)?;
+        }
+        Ok(())
+    }
+
+    /// Sets the attributes of the directories, each after those below it, and syncs the filesystem.
+    fn finish(mut self) -> Result<Extracted> {
+        // The final mode may forbid opening the top.
+        let open_top = || File::open(self.destination.directory(b"")?.itself());
+        let top = self.destination.exists().then(open_top).transpose()?;
+
+        let mut select = self.db.prepare("SELECT * FROM directories ORDER BY rowid DESC")?;
+        let mut rows = select.query([])?;
+        while let Some(row) = rows.next()? {
+            let path: Vec<u8> = row.get(0)?;
+            let attributes: Attributes = serde_json::from_slice(&row.get::<_, Vec<u8>>(1)?)?;
+            match self.destination.directory(&path) {
+                Ok(directory) => {
+                    for refusal in attributes.apply(&*directory) {
+                        self.report.warnings.add(&path, refusal);
+                    }
+                }
+                Err(error) => self.report.failed.add(&path, error),
+            }
+        }
+        top.map(rustix::fs::syncfs).transpose().map_err(io::Error::from)?;
+
+        let paths = self.options.paths.iter().zip(&self.is_found);
+        let unmatched = paths.filter(|(_, is_found)| !**is_found);
+        self.report.not_found = unmatched.map(|(path, _)| printable_path(path)).collect();
+        Ok(std::mem::take(&mut self.report))
+    }
+}
+
+fn create_file(path: &Path, node: &ImportNode) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(initial_mode(node)).open(path)
+}
+
+/// Extracts the tree. Files that are damaged or cannot be created are reported in the result, and do
+/// not stop the rest.
+pub(crate) fn extract(
+    tree: &Tree<'_>,
+    options: &Options,
+    progress: Progress<'_>,
+) -> Result<Extracted> {
+    // An empty path opens a temporary file that is deleted when the connection ends.
+    let db = Connection::open("")?;
+    db.execute_batch(SCHEMA)?;
+    let mut extractor = Extractor {
+        tree,
+        options,
+        destination: Destination::open(&options.destination)?,
+        db,
+        temporary: format!(".cairn-extract-{}", uuid::Uuid::new_v4().simple()),
+        is_found: options.paths.iter().map(Vec::is_empty).collect(),
+        nodes: 0,
+        written_bytes: 0,
+        report: Extracted::default(),
+        progress,
+    };
+
+    let mut failure = None;
+    let walked = tree.walk(None, None, &mut |step| {
+        extractor.step(step).map_err(|error| {
+            // This error only stops the walk; `failure` is the one reported.
+            failure = Some(error);
+            ArchiveError::Io(ErrorKind::Other.into())
+        })
+    });
+    failure.map_or(Ok(()), Err)?;
+    let notes = walked.map_err(archive_failure)?;
+
+    notes.iter().for_each(|note| extractor.report.warnings.add(b"", note));
+    extractor.finish()
+}

@@ -1,0 +1,36 @@
+//! Finds the files and directories that have lost their parent.
+
+use std::collections::HashSet;
+
+use super::spool::Spool;
+use crate::archive::block_index::{BlockTable, Key};
+use crate::archive::error::ArchiveError;
+use crate::archive::limits::Allowance;
+use crate::content::parse_node;
+use crate::types::{Cid, cid};
+
+/// Returns up to `limit` blocks that are under no root, and to which no other block links.
+pub(super) fn find_orphans(
+    block_table: &BlockTable,
+    spool: &Spool,
+    allowance: &Allowance,
+    limit: usize,
+) -> Result<Vec<Cid>, ArchiveError> {
+    let unreached = || block_table.iter().filter(|stored| stored.is_extra());
+
+    let mut linked = HashSet::new();
+    for stored in unreached() {
+        let id = stored.key.cid();
+        if id.codec() != cid::DAG_PB {
+            continue;
+        }
+        allowance.proceed()?;
+        // A block that does not decode links to nothing, and the walk reports it.
+        let Ok(node) = parse_node(&id, &spool.block(&id, stored)?) else { continue };
+        let present = node.children().into_iter().filter(|child| block_table.get(child).is_some());
+        linked.extend(present.map(|child| Key::of(&child)));
+    }
+
+    let tops = unreached().filter(|stored| !linked.contains(&stored.key));
+    Ok(tops.map(|stored| stored.key.cid()).take(limit).collect())
+}

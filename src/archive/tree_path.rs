@@ -1,0 +1,27 @@
+//! The path of an entry in an archive.
+
+use std::rc::Rc;
+
+/// A path from the top of a tree. It shares its directories with their other entries, so its size
+/// does not grow with its depth.
+#[derive(Clone, Default)]
+pub(crate) struct TreePath(Option<Rc<Component>>);
+
+struct Component {
+    parent: TreePath,
+    name: Vec<u8>,
+}
+
+impl TreePath {
+    pub fn join(&self, name: &[u8]) -> Self {
+        Self(Some(Rc::new(Component { parent: self.clone(), name: name.to_vec() })))
+    }
+
+    /// Returns the names, separated by slashes. The top has none.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let components = std::iter::successors(self.0.as_deref(), |one| one.parent.0.as_deref());
+        let mut names: Vec<&[u8]> = components.map(|one| one.name.as_slice()).collect();
+        names.reverse();
+        names.join(&b'/')
+    }
+}

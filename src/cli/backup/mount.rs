@@ -1,0 +1,116 @@
+//! What a restore into a mount asks of its daemon: grafts, and the copies that the policy requires.
+
+use std::cell::OnceCell;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::restore::graft::{Graft, GraftFailure, Grafter};
+use crate::cli::client::{Target, holder_of};
+use crate::cli::output::Output;
+use crate::content::Profile;
+use crate::protocol::block_pipe::serve_blocks;
+use crate::protocol::operations::backup::MakeGrafts;
+use crate::protocol::operations::files::SyncPath;
+use crate::runtime::side_by_side;
+use crate::types::Cid;
+use crate::types::error::{Result, failed};
+use crate::volume::identity::Identity;
+use crate::volume::owner::own_volume;
+
+const FOREIGN_MOUNT: &str = "the mount belongs to another user";
+
+/// The mount that a backup is restored into.
+pub(super) struct Mount {
+    /// `None` for the volume of another user, whose daemon takes no requests from this one.
+    target: Option<Target>,
+    profile: Profile,
+    obstacle: OnceCell<Option<String>>,
+}
+
+/// Returns the path of a directory from the root of its volume.
+fn path_in_volume(canonical: &Path) -> Result<Vec<u8>> {
+    let found = holder_of(canonical).map(|(_, inner)| inner);
+    found.ok_or_else(|| failed("the destination is no longer in a mount"))
+}
+
+impl Mount {
+    pub fn of(volume: &Path) -> Result<Self> {
+        let Ok(dir) = own_volume(volume) else {
+            let obstacle = Some(FOREIGN_MOUNT.to_owned());
+            return Ok(Self {
+                target: None,
+                profile: Profile::UNIXFS_V1_2025,
+                obstacle: obstacle.into(),
+            });
+        };
+        let profile = Identity::load(&dir)?.profile.parse().map_err(failed)?;
+        let target = Target::of_volume(Some(volume.to_owned()))?;
+        Ok(Self { target: Some(target), profile, obstacle: OnceCell::new() })
+    }
+
+    /// Waits until the restored files and their names have the copies that their level requires.
+    /// Closing a file does that only under `wait_on=close`, and not for a rename or a graft.
+    pub fn await_copies(&self, destination: &Path, output: &Output) -> Result<()> {
+        let Some(target) = &self.target else { return Ok(()) };
+        let path = path_in_volume(&destination.canonicalize().map_err(failed)?)?;
+        let synced = target.call(&SyncPath { path }, output).map_err(|error| {
+            error.after("the files are restored, but lack the copies that their policy requires")
+        })?;
+        if let Some(shortage) = synced.waits {
+            output.note(&format!("warning: {shortage}"));
+        }
+        Ok(())
+    }
+
+    fn send(
+        &self,
+        top: Vec<u8>,
+        grafts: Vec<Graft>,
+        load: &mut dyn FnMut(&Cid) -> Result<Bytes, BackupError>,
+    ) -> Result<Vec<Option<GraftFailure>>, BackupError> {
+        let target =
+            self.target.as_ref().ok_or_else(|| BackupError::Failed(FOREIGN_MOUNT.into()))?;
+        let (requests, request_end) = std::io::pipe()?;
+        let (response_end, responses) = std::io::pipe()?;
+
+        // Each side closes its ends when it returns, which stops the other.
+        let serve = || serve_blocks(requests, responses, &mut |id| catch_damage(load(id)));
+        let call = move || {
+            let request_fd = request_end.as_raw_fd();
+            let response_fd = response_end.as_raw_fd();
+            // The restore shows the progress.
+            target.call(&MakeGrafts { top, grafts, request_fd, response_fd }, &Output::new(true))
+        };
+        let (served, response) = side_by_side(serve, call)?;
+        served?;
+        response.map_err(|error| BackupError::Failed(error.to_string()))
+    }
+}
+
+impl Grafter for Mount {
+    fn profile(&self) -> Profile {
+        self.profile
+    }
+
+    /// A node that does not lead its cluster refuses grafts, and so does an earlier release.
+    fn obstacle(&self) -> Option<&str> {
+        let probe = || {
+            let sent = self.send(Vec::new(), Vec::new(), &mut |_| Ok(Bytes::new()));
+            sent.err().map(|error| error.to_string())
+        };
+        self.obstacle.get_or_init(probe).as_deref()
+    }
+
+    fn graft(
+        &self,
+        top: &Path,
+        grafts: Vec<Graft>,
+        load: &mut dyn FnMut(&Cid) -> Result<Bytes, BackupError>,
+    ) -> Result<Vec<Option<GraftFailure>>, BackupError> {
+        let top = path_in_volume(top).map_err(|error| BackupError::Failed(error.to_string()))?;
+        self.send(top, grafts, load)
+    }
+}

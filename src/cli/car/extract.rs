@@ -1,0 +1,184 @@
+//! `cairn car extract` and `cairn car ls --paths`: use an archive like a tar file.
+
+use std::path::PathBuf;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use serde::Serialize;
+
+use super::files::{print_problems, salvage_outcome};
+use super::read::Inputs;
+use crate::archive::extract::{self, Options};
+use crate::archive::{Archive, Step, Tolerance, Tree};
+use crate::cli::args::path::expand_home;
+use crate::cli::backup::args::path_in_backup;
+use crate::cli::backup::command::with_progress;
+use crate::cli::exit::termination_flag;
+use crate::cli::output::{Output, line, print_stderr, shown};
+use crate::types::error::{Result, damaged, failed, not_found, usage};
+use crate::types::{ByteSize, FileKind, counted, printable, printable_path};
+
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "cairn car extract [OPTIONS] <FILE>... --to <DIR> [PATH]...",
+    after_help = "Examples:\n  cairn car extract backup.car --to restored\n  cairn car extract backup.car --to restored photos/2020 notes.txt\n  ssh host cat backup.car.zst | cairn car extract - --to restored"
+)]
+struct Declared {
+    /// Archives to read as one, or directories of them; `-` for standard input. They may be
+    /// compressed with zstd or gzip. After --to: the only paths to extract.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Directory to extract into; created if it does not exist.
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    /// Extract this CID instead of the roots that the archives name. May be repeated.
+    #[arg(long, value_name = "CID")]
+    root: Vec<String>,
+    /// Replace existing files, instead of keeping and naming them.
+    #[arg(long)]
+    overwrite: bool,
+}
+
+/// The positional arguments before `--to` are archives, and those after it paths. The first is always
+/// an archive.
+#[derive(Debug)]
+pub(in crate::cli) struct ExtractArguments {
+    declared: Declared,
+    paths: Vec<PathBuf>,
+}
+
+impl FromArgMatches for ExtractArguments {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut declared = Declared::from_arg_matches(matches)?;
+        let positions = matches.indices_of("files").into_iter().flatten();
+        let archives =
+            positions.filter(|position| Some(*position) < matches.index_of("to")).count();
+        let paths = declared.files.split_off(archives.max(1).min(declared.files.len()));
+        Ok(Self { declared, paths })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|arguments| *self = arguments)
+    }
+}
+
+impl Args for ExtractArguments {
+    fn augment_args(command: Command) -> Command {
+        Declared::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Declared::augment_args_for_update(command)
+    }
+}
+
+fn print_warning(archive: &Archive, output: &Output) {
+    if let Some(warning) = archive.warning() {
+        output.note(&format!("warning: {}", printable(&warning)));
+    }
+}
+
+pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<()> {
+    let ExtractArguments { declared: arguments, paths } = arguments;
+    let destination = expand_home(arguments.to.clone()).map_err(usage)?;
+    let inputs = Inputs { files: &arguments.files, roots: &arguments.root };
+
+    // The copy of a compressed archive is as large as its files, so it goes to their disk.
+    let absolute = std::path::absolute(&destination).map_err(usage)?;
+    let copy_dir = absolute.ancestors().find(|ancestor| ancestor.is_dir());
+    let read = inputs.read(Tolerance::Damage, copy_dir, output)?;
+    let tree = Tree::of(&read.archive).map_err(|error| inputs.failure(&error))?;
+    print_warning(&read.archive, output);
+
+    let paths = paths.iter().map(|path| path_in_backup(path)).collect();
+    let options = Options { destination, paths, overwrite: arguments.overwrite };
+    // A signal ends the extraction by an error, so that the incomplete file is deleted.
+    let terminated = termination_flag()?;
+    let done = with_progress(output, Some(&terminated), |progress| {
+        extract::extract(&tree, &options, progress)
+    })?;
+
+    let files = counted(done.files, "file", "files");
+    let to = shown(&options.destination);
+    output.lines(&done, &[format!("Extracted {files} ({}) to {to}.", ByteSize(done.bytes))]);
+    print_problems("warning:", &done.warnings, output);
+    print_problems("cannot create", &done.failed, output);
+    let absent = (!done.not_found.is_empty()).then(|| {
+        format!(
+            "the archive has no `{}`\nhint: `cairn car ls --paths` lists what it has",
+            done.not_found.join("`, no `")
+        )
+    });
+
+    let is_worse = done.damaged.count > 0 || done.failed.count > 0;
+    if let Some(text) = absent.as_ref().filter(|_| is_worse) {
+        output.note(text);
+    }
+    salvage_outcome(
+        &done.damaged,
+        if done.failed.count > 0 { "intact" } else { "extracted" },
+        output,
+    )?;
+    if done.failed.count > 0 {
+        return Err(failed(format!(
+            "{} not created",
+            counted(done.failed.count, "path was", "paths were")
+        )));
+    }
+    absent.map_or(Ok(()), |text| Err(not_found(text)))
+}
+
+/// A row of `cairn car ls --paths --json`. The fields are sorted, like the keys of all JSON output.
+#[derive(Serialize)]
+struct PathRow {
+    /// The content of a file that is not empty.
+    cid: Option<String>,
+    kind: &'static str,
+    path: String,
+    size: u64,
+}
+
+/// Prints one path on each line, or one JSON object.
+pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
+    let read = inputs.read(Tolerance::Damage, None, output)?;
+    let tree = Tree::of(&read.archive).map_err(|error| inputs.failure(&error))?;
+    print_warning(&read.archive, output);
+
+    let mut lost = 0;
+    let walked = tree.walk(None, None, &mut |step| {
+        let (path, node) = match step {
+            Step::Make { path, node, .. } | Step::Link { path, original: node, .. } => (path, node),
+            Step::Lost { path, reason } => {
+                let path = Some(printable_path(&path.to_bytes())).filter(|path| !path.is_empty());
+                let path = path.as_deref().unwrap_or(".");
+                print_stderr(format_args!("cairn: damaged: {path}: {}", printable(&reason)));
+                lost += 1;
+                return Ok(0);
+            }
+            Step::Filled { .. } | Step::Origin { .. } => return Ok(0),
+        };
+
+        let path = printable_path(&tree.file_path(&path, node.kind));
+        let link = node.content.map(|content| content.link);
+        let row = PathRow {
+            cid: link.map(|link| link.cid.to_string()),
+            kind: node.kind.as_str(),
+            path,
+            size: link.map_or(0, |link| link.size),
+        };
+        if !row.path.is_empty() && !output.printed_json(&row) {
+            line(&format!(
+                "{}{}",
+                row.path,
+                if node.kind == FileKind::Directory { "/" } else { "" }
+            ));
+        }
+        Ok(0)
+    });
+    walked.map_err(|error| inputs.failure(&error))?;
+
+    if lost > 0 {
+        let paths = counted(lost, "path", "paths");
+        return Err(damaged(format!("damage affects {paths}; the listed ones are intact")));
+    }
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Reads archives in this process, without a volume.
+
+use std::fs::File;
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use tempfile::TempDir;
+
+use super::files::{archive_failure, archives_in};
+use crate::archive::{Allowance, Archive, ArchiveError, Rereadable, Roots, Scanner, Tolerance};
+use crate::cli::output::file::{failure, private_temporary_directory};
+use crate::cli::output::{Output, Progress};
+use crate::protocol::handler::ProgressReport;
+use crate::runtime::raise_descriptor_limit;
+use crate::types::error::{Error, Result, usage};
+use crate::types::input::cid::parse_cid;
+
+pub(super) fn open(file: &Path) -> Result<Box<dyn Read>> {
+    if file == Path::new("-") {
+        return Ok(Box::new(std::io::stdin()));
+    }
+    Ok(Box::new(BufReader::with_capacity(1 << 20, File::open(file).map_err(|e| failure(file, e))?)))
+}
+
+/// A reader that shows how much has been read.
+struct Measured {
+    input: Box<dyn Read>,
+    display: Progress,
+    report: ProgressReport,
+}
+
+impl Read for Measured {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.report.done += count as u64;
+        self.display.show(&self.report);
+        Ok(count)
+    }
+}
+
+/// The archives that a command names.
+pub(super) struct Inputs<'i> {
+    pub files: &'i [PathBuf],
+    /// The values of `--root`.
+    pub roots: &'i [String],
+}
+
+/// Archives that were read as one.
+pub(super) struct ReadArchives {
+    pub archive: Archive,
+    _spool: TempDir,
+}
+
+impl Inputs<'_> {
+    /// Returns the error of all the archives together.
+    pub fn failure(&self, error: &ArchiveError) -> Error {
+        archive_failure(
+            if let [only] = self.files { only } else { Path::new("the archives") },
+            error,
+        )
+    }
+
+    /// Reads and hashes everything. Input that cannot be reread is copied to an unlinked file in
+    /// `copy_dir`, or else in the temporary directory.
+    pub fn read(
+        &self,
+        tolerance: Tolerance,
+        copy_dir: Option<&Path>,
+        output: &Output,
+    ) -> Result<ReadArchives> {
+        let roots: Result<Vec<_>, _> = self.roots.iter().map(|text| parse_cid(text)).collect();
+        let roots = roots.map_err(usage)?;
+        let files = archives_in(self.files)?;
+        let spool = private_temporary_directory("cairn-car-")?;
+        let mut scanner = Scanner::new(spool.path(), &Allowance::default())
+            .tolerating(tolerance)
+            .copying_to(copy_dir.unwrap_or(spool.path()));
+        if files.len() > 1 {
+            // The copy of each compressed archive may stay open.
+            raise_descriptor_limit();
+        }
+
+        for file in &files {
+            let is_stdin = file == Path::new("-");
+            let found = std::fs::metadata(file).ok().filter(|found| found.is_file() && !is_stdin);
+            let total = found.map(|found| found.len());
+            let report = ProgressReport { what: "bytes verified".into(), done: 0, total };
+            let mut input = Measured { input: open(file)?, display: output.progress(), report };
+            let added =
+                scanner.add(&mut input, total.map(|_| Rereadable::Path(file.clone())), &mut |_| {});
+            added
+                .and_then(|()| if files.len() > 1 { scanner.require_intact() } else { Ok(()) })
+                .map_err(|e| archive_failure(file, &e))?;
+        }
+
+        let roots = match tolerance {
+            _ if !roots.is_empty() => Roots::Given(&roots),
+            // A verification needs no root, and takes each as it is named.
+            Tolerance::Nothing => Roots::Declared,
+            Tolerance::Index | Tolerance::Damage => Roots::ToImport,
+        };
+        let archive = Archive::complete(scanner, roots)
+            .and_then(|archive| archive.check_limits().map(|()| archive))
+            .map_err(|error| self.failure(&error))?;
+        Ok(ReadArchives { archive, _spool: spool })
+    }
+}

@@ -1,0 +1,217 @@
+//! Opens the file that `-o` names, as `tar -f` does, for the daemon to write to.
+//!
+//! A regular file is written under another name and renamed, so a failure leaves no part of it.
+//! Anything else is written through: a pipe, a device, or standard output.
+
+use std::ffi::OsString;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, IsTerminal};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use tempfile::TempDir;
+
+use super::shown;
+use crate::cli::args::path::expand_home;
+use crate::runtime::{Directory, Worker, descriptor_path, if_exists, open_entry};
+use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+
+/// The kernel's limit on the links in one path.
+const MAX_LINKS: u32 = 40;
+
+pub(in crate::cli) fn failure(path: &Path, error: io::Error) -> Error {
+    let missing = error.kind() == ErrorKind::NotFound;
+    let code = if missing { ErrorCode::NotFound } else { ErrorCode::Failed };
+    Error::new(code, format!("{}: {error}", path.display()))
+}
+
+pub(in crate::cli) fn open_parent(path: &Path) -> io::Result<Directory> {
+    let path = std::path::absolute(path)?;
+    Directory::open(path.parent().unwrap_or(&path))
+}
+
+/// Creates a directory for file names and keys, which no other user may read.
+pub(in crate::cli) fn private_temporary_directory(prefix: &str) -> Result<TempDir> {
+    let mut builder = tempfile::Builder::new();
+    let created = builder.prefix(prefix).permissions(Permissions::from_mode(0o700)).tempdir();
+    created.map_err(|error| failed(error).with_hint("set TMPDIR to a directory with free space"))
+}
+
+/// Returns whether a link or a pipe of this owner may decide where the user's data goes.
+fn is_trusted(uid: u32) -> bool {
+    uid == 0 || uid == rustix::process::geteuid().as_raw()
+}
+
+enum Kind {
+    Regular { directory: Directory, name: OsString },
+    Stream(File),
+}
+
+pub(in crate::cli) struct OutputFile {
+    path: PathBuf,
+    kind: Kind,
+}
+
+impl OutputFile {
+    /// Resolves `path`, or `-` for standard output. Opening a pipe waits for its reader.
+    pub fn open(path: &Path) -> Result<Self> {
+        let path = expand_home(path.to_owned()).map_err(usage)?;
+        let kind = if path == Path::new("-") {
+            Kind::Stream(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?.into())
+        } else {
+            resolve(&path)?
+        };
+        if matches!(&kind, Kind::Stream(file) if file.is_terminal()) {
+            return Err(usage("cannot write this to a terminal; use -o FILE or a pipe"));
+        }
+        Ok(Self { path, kind })
+    }
+
+    /// Returns whether standard output carries the data, so that nothing else may be printed there.
+    pub fn is_stdout(&self) -> bool {
+        let Kind::Stream(file) = &self.kind else { return false };
+        let identity = |fd| rustix::fs::fstat(fd).ok().map(|found| (found.st_dev, found.st_ino));
+        identity(file.as_fd()) == identity(io::stdout().as_fd())
+    }
+
+    /// Passes `write` a descriptor. On success, the data and its name are durable.
+    pub fn write<T>(self, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
+        match self.kind {
+            Kind::Regular { directory, name } => replace(&self.path, &directory, name, write),
+            Kind::Stream(file) => write_through(&self.path, file, write),
+        }
+    }
+}
+
+/// Follows the links at the end of `path`. Another user's link leads only to a directory of theirs.
+fn resolve(path: &Path) -> Result<Kind> {
+    let fail = |error| failure(path, error);
+    let mut next = path.to_owned();
+    let mut link_owners = Vec::new();
+    // The next path leads through this directory's descriptor.
+    let mut link_directory = None;
+
+    for _ in 0..MAX_LINKS {
+        let directory = open_parent(&next).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => {
+                not_found(format!("cannot write {}: its directory does not exist", shown(path)))
+            }
+            _ => fail(error),
+        })?;
+        drop(link_directory.take());
+        let is_directory =
+            || failed(format!("{} is a directory; give -o a file name", shown(path)));
+        let name = next.file_name().ok_or_else(is_directory)?.to_owned();
+        let entry = if_exists(open_entry(&directory.entry(&name))).map_err(fail)?.map(File::from);
+        let found = entry.as_ref().map(File::metadata).transpose().map_err(fail)?;
+        if found.as_ref().is_some_and(fs::Metadata::is_dir) {
+            return Err(is_directory());
+        }
+        if next.as_os_str().as_bytes().ends_with(b"/") {
+            return Err(failed(format!("{} is not a file name", shown(path))));
+        }
+
+        let owner = directory.itself().metadata().map_err(fail)?.uid();
+        if let Some(other) = link_owners.iter().find(|uid| **uid != owner) {
+            return Err(failed(format!(
+                "{} is a link of user {other} to a directory that is not that user's; if you mean \
+                 that file, name it directly",
+                shown(path)
+            )));
+        }
+
+        let Some((entry, found)) = entry.zip(found).filter(|(_, found)| !found.is_file()) else {
+            return Ok(Kind::Regular { directory, name });
+        };
+        if !found.is_symlink() {
+            if !is_trusted(found.uid()) {
+                return Err(failed(format!(
+                    "{} is a pipe or device of user {}; if you mean it, use `-o -` and redirect that",
+                    shown(path),
+                    found.uid()
+                )));
+            }
+            return File::options()
+                .write(true)
+                .open(descriptor_path(&entry))
+                .map(Kind::Stream)
+                .map_err(fail);
+        }
+        // Such a link stands for an open file, as /dev/stdout does, and its text may name none.
+        let filesystem = rustix::fs::fstatfs(&directory).map_err(|error| fail(error.into()))?;
+        if filesystem.f_type == rustix::fs::PROC_SUPER_MAGIC {
+            return File::options()
+                .append(true)
+                .open(directory.entry(&name))
+                .map(Kind::Stream)
+                .map_err(fail);
+        }
+
+        let text = rustix::fs::readlinkat(&entry, "", Vec::new()).map_err(|e| fail(e.into()))?;
+        next = directory.entry(std::ffi::OsStr::from_bytes(text.as_bytes()));
+        link_owners.extend(Some(found.uid()).filter(|uid| !is_trusted(*uid)));
+        link_directory = Some(directory);
+    }
+    Err(fail(rustix::io::Errno::LOOP.into()))
+}
+
+fn replace<T>(
+    path: &Path,
+    directory: &Directory,
+    name: OsString,
+    write: impl FnOnce(i32) -> Result<T>,
+) -> Result<T> {
+    let target = directory.entry(name);
+    let temporary = target.with_added_extension("partial");
+    let cannot_write = |error| failure(&path.with_added_extension("partial"), error);
+
+    // The data may be private. A leftover file would keep its old mode.
+    if_exists(fs::remove_file(&temporary)).map_err(cannot_write)?;
+    let out = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
+    let out = out.map_err(cannot_write)?;
+    let written = write(out.as_raw_fd()).and_then(|summary| {
+        out.sync_all()
+            .and_then(|()| fs::rename(&temporary, target))
+            .map_err(|e| failure(path, e))?;
+        Ok(summary)
+    });
+    if written.is_err() {
+        fs::remove_file(&temporary).map_err(cannot_write)?;
+        return written;
+    }
+
+    // A directory that cannot be read cannot be synced alone.
+    let synced = match File::open(directory.itself()) {
+        Ok(opened) => sync_if_possible(&opened),
+        Err(_) => rustix::fs::syncfs(&out).map_err(Into::into),
+    };
+    synced.map_err(|error| failure(path, error))?;
+    written
+}
+
+/// Pipes, most devices and the directories of some filesystems have nothing to sync.
+fn sync_if_possible(file: &File) -> io::Result<()> {
+    match file.sync_all() {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Copies through a pipe. The daemon reopens the descriptor that it is given, which would lose the
+/// offset of a redirected stream (`>> all.car`), and fail for a tape that is open.
+fn write_through<T>(path: &Path, mut out: File, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
+    let (mut from, to) = io::pipe().map_err(failed)?;
+    let copy = Worker::new("cairn-output")
+        .spawn(move || io::copy(&mut from, &mut out).and_then(|_| sync_if_possible(&out)));
+    let copy = copy.map_err(failed)?;
+
+    let written = write(to.as_raw_fd());
+    drop(to);
+    // A failure of the copy breaks the pipe, so it is the cause of the writer's.
+    let copied = copy.join().map_err(|_| failed("the output thread panicked"))?;
+    let name = if path == Path::new("-") { Path::new("standard output") } else { path };
+    copied.map_err(|error| failure(name, error))?;
+    written
+}

@@ -1,0 +1,122 @@
+//! `cairn inventory`: lists every path with its attributes and copies, as Parquet or CSV.
+
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use super::save::TableFile;
+use crate::cli::args::time::check_time_zone;
+use crate::cli::client::{Target, from_root};
+use crate::cli::key::passphrase::UnlockOptions;
+use crate::cli::output::Output;
+use crate::cli::output::file::private_temporary_directory;
+use crate::config::LocalChange;
+use crate::protocol::operations::status::sql::WriteInventory;
+use crate::types::counted;
+use crate::types::error::{Result, damaged, usage};
+use crate::volume::RecoverOptions;
+use crate::volume::recovery::whole::Wanted;
+use crate::volume::recovery::{Recovery, recover};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn inventory ~/data -o files.parquet\n  cairn inventory ~/data/photos --at 7d -o last-week.csv\n  cairn inventory --from /mnt/disk-b/cairn -o files.parquet"
+)]
+pub(in crate::cli) struct Inventory {
+    /// Directory in a mount (with --volume or --from, relative to the volume root) [default: all].
+    path: Option<PathBuf>,
+    /// File to write: CSV if its name ends in `.csv`, and else Parquet; `-` for CSV on standard output.
+    #[arg(short, long, value_name = "FILE")]
+    output: PathBuf,
+    /// List the files as they were at this time, restore point or snapshot.
+    #[arg(long, value_name = "TIME|NAME")]
+    at: Option<String>,
+    /// List what a recovery from this backend would return. No backend is written to.
+    #[arg(long, value_name = "URL")]
+    from: Option<String>,
+    /// ID of the volume to list, if the backend holds several.
+    #[arg(long, requires = "from")]
+    volume_id: Option<String>,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+    #[command(flatten)]
+    unlock: UnlockOptions,
+}
+
+impl Inventory {
+    fn save(&self, target: &Target, path: Vec<u8>, file: TableFile, output: &Output) -> Result<()> {
+        let at = self.at.clone();
+        file.save(output, |fd, format| {
+            target.call(&WriteInventory { path, at, fd, format }, output)
+        })
+    }
+
+    /// Recovers the metadata into a temporary volume, and lists that.
+    fn save_from_backend(&self, from: &str, output: &Output) -> Result<()> {
+        if self.volume.is_some() {
+            return Err(usage(
+                "--from names a backend, and --volume a volume; give only one of them",
+            ));
+        }
+        let volume_id = self.volume_id.as_deref().map(str::parse).transpose();
+        let volume_id = volume_id.map_err(|error| usage(format!("--volume-id: {error}")))?;
+        let options =
+            RecoverOptions { from: from.to_owned(), volume_id, local: LocalChange::default() };
+        let file = TableFile::open(&self.output)?;
+        let scratch = private_temporary_directory("cairn-inventory-")?;
+        let dir = scratch.path().join("volume");
+
+        let progress = output.progress();
+        progress.step("loading the newest checkpoint and checking the backends");
+        let ask = || progress.suspend(|| self.unlock.credential());
+        let recovery = recover(&dir, &options, Wanted::Newest, &ask)?;
+        drop(progress);
+
+        let path = from_root(self.path.as_deref().unwrap_or(Path::new("")));
+        // Hints must not name the temporary volume, so it gets an output of its own.
+        let inner = Output::new(output.is_json());
+        self.save(&Target::of_volume(Some(dir))?, path.into_os_string().into_vec(), file, &inner)?;
+        report_gaps(&recovery, output)
+    }
+}
+
+fn report_gaps(recovery: &Recovery, output: &Output) -> Result<()> {
+    for spec in &recovery.unreachable {
+        output.note(&format!(
+            "backend \"{}\" is unreachable; it may have newer changes, and its copies are listed as \
+             they were recorded",
+            spec.id
+        ));
+    }
+    let unsent = &recovery.recovered.unsent;
+    for (count, what) in [
+        (unsent.earlier.count, "listed in an earlier version, because no backend has the latest"),
+        (unsent.missing.count, "left out, because no backend has the data"),
+        (recovery.unreadable.files, "listed, but cannot be read from the reachable backends"),
+    ] {
+        if count > 0 {
+            output.note(&format!("{} {what}", counted(count, "file is", "files are")));
+        }
+    }
+
+    if recovery.has_lost_data() {
+        let text = "the inventory was written, but the backends have lost or damaged some of the \
+                    volume's data\nhint: `cairn recover` names the files";
+        return Err(damaged(text));
+    }
+    Ok(())
+}
+
+pub(in crate::cli) fn inventory(request: &Inventory, output: &Output) -> Result<()> {
+    check_time_zone(request.at.as_deref())?;
+    if let Some(from) = &request.from {
+        return request.save_from_backend(from, output);
+    }
+
+    let (target, path) = match &request.path {
+        Some(path) => Target::of_path_in(path, request.volume.clone())?,
+        None => (Target::of_volume(request.volume.clone())?, Vec::new()),
+    };
+    request.save(&target, path, TableFile::open(&request.output)?, output)
+}

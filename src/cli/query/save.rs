@@ -1,0 +1,51 @@
+//! Saves a table that the daemon writes, in the format that the file's name asks for.
+
+use std::path::{Path, PathBuf};
+
+use crate::cli::output::file::OutputFile;
+use crate::cli::output::{Output, shown};
+use crate::metadata::tabular::TableFormat;
+use crate::protocol::operations::status::sql::SavedTable;
+use crate::types::counted;
+use crate::types::error::Result;
+use crate::types::input::time::exact_local_time;
+
+pub(super) struct TableFile {
+    path: PathBuf,
+    file: OutputFile,
+}
+
+impl TableFile {
+    pub fn open(path: &Path) -> Result<Self> {
+        Ok(Self { path: path.to_owned(), file: OutputFile::open(path)? })
+    }
+
+    /// Passes `request` the descriptor and the format, and prints the summary.
+    pub fn save(
+        self,
+        output: &Output,
+        request: impl FnOnce(i32, TableFormat) -> Result<SavedTable>,
+    ) -> Result<()> {
+        let is_stdout = self.file.is_stdout();
+        let is_csv = self.path.extension().is_some_and(|end| end.eq_ignore_ascii_case("csv"));
+        let (format, name) = if is_csv || self.path == Path::new("-") {
+            (TableFormat::Csv, "CSV")
+        } else {
+            (TableFormat::Parquet, "Parquet")
+        };
+        let saved = self.file.write(|fd| request(fd, format))?;
+
+        if !is_stdout {
+            let rows = counted(saved.rows, "row", "rows");
+            let mut lines = vec![format!("Wrote {rows} to {} as {name}.", shown(&self.path))];
+            lines.extend(
+                saved
+                    .at
+                    .iter()
+                    .map(|at| format!("They show {} of {}.", at.name, exact_local_time(&at.time))),
+            );
+            output.lines(&saved, &lines);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Writes the whole result of a query to a file.
+//!
+//! In `SQLite` each value has a type of its own, but in Parquet each column has one. The rows are
+//! therefore spooled until the last one is known.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::path::Path;
+
+use rusqlite::types::ValueRef;
+use serde::{Deserialize, Serialize};
+
+use super::{LoadedQuery, SqlError};
+use crate::metadata::error::MetadataError;
+use crate::metadata::tabular::{ColumnType, Field, TableFormat, name_text};
+
+/// A query can produce rows without end, and the spool is on the volume's disk.
+const MAX_SPOOLED_BYTES: u64 = 4 << 30;
+
+/// A value in the spool.
+#[derive(Serialize, Deserialize)]
+enum Spooled<'v> {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Text(&'v [u8]),
+    Bytes(&'v [u8]),
+}
+
+impl<'v> Spooled<'v> {
+    fn of(value: ValueRef<'v>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
+            ValueRef::Integer(number) => Self::Integer(number),
+            ValueRef::Real(number) => Self::Real(number),
+            ValueRef::Text(bytes) => Self::Text(bytes),
+            ValueRef::Blob(bytes) => Self::Bytes(bytes),
+        }
+    }
+
+    /// Returns the type of a column that has this value, besides others of the type `so_far`.
+    fn widen(&self, so_far: Option<ColumnType>) -> Option<ColumnType> {
+        use ColumnType::{Bytes, Integer, Real, Text};
+        Some(match (self, so_far) {
+            (Self::Null, _) => return so_far,
+            (Self::Integer(_), None | Some(Integer)) => Integer,
+            (Self::Integer(_) | Self::Real(_), None | Some(Integer | Real)) => Real,
+            (Self::Bytes(_), None | Some(Bytes)) => Bytes,
+            _ => Text,
+        })
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "SQL converts a mixed column in the same way")]
+    fn field(&self, kind: ColumnType) -> Field<'v> {
+        match (self, kind) {
+            (Self::Null, _) => Field::Null,
+            (Self::Integer(number), ColumnType::Integer) => Field::Integer(*number),
+            (Self::Integer(number), ColumnType::Real) => Field::Real(*number as f64),
+            (Self::Integer(number), _) => Field::Text(number.to_string().into()),
+            (Self::Real(number), ColumnType::Real) => Field::Real(*number),
+            (Self::Real(number), _) => Field::Text(number.to_string().into()),
+            (Self::Bytes(bytes), ColumnType::Bytes) => Field::Bytes(bytes),
+            (Self::Text(bytes) | Self::Bytes(bytes), _) => Field::Text(name_text(bytes)),
+        }
+    }
+}
+
+fn cannot_write(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> SqlError {
+    let error = error.into();
+    MetadataError::from(io::Error::other(format!("cannot write the result: {error}"))).into()
+}
+
+/// Returns the type for a column without any value. An expression has no declared one.
+fn declared_type(column: &rusqlite::Column<'_>) -> ColumnType {
+    match column.decl_type() {
+        Some("INTEGER" | "INT") => ColumnType::Integer,
+        Some("BLOB") => ColumnType::Bytes,
+        _ => ColumnType::Text,
+    }
+}
+
+/// Numbers the names that repeat an earlier one, since most readers refuse those.
+fn distinct_names<'n>(names: impl Iterator<Item = &'n str>) -> Vec<String> {
+    let mut taken = HashSet::new();
+    let mut distinct = |name: &str| {
+        let mut candidate = name.to_owned();
+        let mut number = 1;
+        while !taken.insert(candidate.to_lowercase()) {
+            number += 1;
+            candidate = format!("{name}_{number}");
+        }
+        candidate
+    };
+    names.map(&mut distinct).collect()
+}
+
+impl LoadedQuery<'_> {
+    /// Writes every row to `out`, and returns their number. The spool is an unlinked file in
+    /// `spool_dir`.
+    pub fn save(&self, out: File, format: TableFormat, spool_dir: &Path) -> Result<u64, SqlError> {
+        let mut statement = self.database.prepare(self.query)?;
+        let names = distinct_names(statement.column_names());
+        let declared: Vec<_> = statement.columns().map(|column| declared_type(&column)).collect();
+        let mut kinds = vec![None; names.len()];
+        let mut spool = BufWriter::new(tempfile::tempfile_in(spool_dir).map_err(cannot_write)?);
+        let mut count = 0;
+        let mut spooled_bytes = 0;
+
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            let values = (0..names.len()).map(|at| row.get_ref(at).map(Spooled::of));
+            let values = values.collect::<Result<Vec<_>, _>>()?;
+            kinds.iter_mut().zip(&values).for_each(|(kind, value)| *kind = value.widen(*kind));
+
+            let encoded = postcard::to_stdvec(&values).map_err(cannot_write)?;
+            spooled_bytes += encoded.len() as u64;
+            if spooled_bytes > MAX_SPOOLED_BYTES {
+                let text = "the result exceeds 4 GiB; select less, or use `cairn inventory`";
+                return Err(SqlError::Question(text.into()));
+            }
+            spool.write_all(&(encoded.len() as u32).to_le_bytes()).map_err(cannot_write)?;
+            spool.write_all(&encoded).map_err(cannot_write)?;
+            count += 1;
+        }
+
+        let kinds =
+            kinds.into_iter().zip(declared).map(|(found, declared)| found.unwrap_or(declared));
+        let columns: Vec<_> = names.iter().map(String::as_str).zip(kinds).collect();
+        let spool = spool.into_inner().map_err(|error| cannot_write(error.into_error()))?;
+        copy_rows(spool, count, &columns, out, format).map_err(cannot_write)?;
+        Ok(count)
+    }
+}
+
+fn copy_rows(
+    mut spool: File,
+    count: u64,
+    columns: &[(&str, ColumnType)],
+    out: File,
+    format: TableFormat,
+) -> io::Result<()> {
+    spool.rewind()?;
+    let mut spool = BufReader::new(spool);
+    let mut table = format.writer(out, columns)?;
+    let mut encoded = Vec::new();
+
+    for _ in 0..count {
+        let mut len = [0; 4];
+        spool.read_exact(&mut len)?;
+        encoded.resize(u32::from_le_bytes(len) as usize, 0);
+        spool.read_exact(&mut encoded)?;
+
+        let values: Vec<Spooled<'_>> = postcard::from_bytes(&encoded).map_err(io::Error::other)?;
+        let row = values.iter().zip(columns).map(|(value, (_, kind))| value.field(*kind));
+        table.push(&row.collect::<Vec<_>>())?;
+    }
+    table.finish()
+}

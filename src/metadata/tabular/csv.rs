@@ -1,0 +1,107 @@
+//! Writes a table as CSV (RFC 4180), in which no text becomes a spreadsheet's formula.
+
+use std::io::{self, BufWriter, Write};
+
+use jiff::civil::DateTime;
+
+use super::{ColumnType, Field, TableWriter, name_text};
+
+/// What a spreadsheet takes for the start of a formula, also in its full-width forms.
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+/// Marks a cell as text. Text that starts with it gets another one, so a program can remove one.
+const GUARD: char = '\'';
+
+pub(super) struct CsvWriter<W: Write>(BufWriter<W>);
+
+impl<W: Write> CsvWriter<W> {
+    pub fn new(out: W, columns: &[(&str, ColumnType)]) -> io::Result<Self> {
+        let mut writer = Self(BufWriter::with_capacity(1 << 18, out));
+        let names: Vec<_> = columns.iter().map(|(name, _)| Field::Text((*name).into())).collect();
+        writer.push(&names)?;
+        Ok(writer)
+    }
+
+    /// Text is always quoted, which tells an empty one from null.
+    fn write_text(&mut self, text: &str) -> io::Result<()> {
+        let is_blank = |c: char| c.is_whitespace() || c.is_control();
+        let needs_guard = text.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)
+            || text.starts_with([GUARD, '\t', '\r']);
+
+        self.0.write_all(b"\"")?;
+        if needs_guard {
+            write!(self.0, "{GUARD}")?;
+        }
+        for (index, part) in text.split('"').enumerate() {
+            if index > 0 {
+                self.0.write_all(b"\"\"")?;
+            }
+            self.0.write_all(part.as_bytes())?;
+        }
+        self.0.write_all(b"\"")
+    }
+
+    fn write_field(&mut self, field: &Field<'_>) -> io::Result<()> {
+        match field {
+            Field::Null => Ok(()),
+            Field::Integer(number) => write!(self.0, "{number}"),
+            Field::Real(number) => write!(self.0, "{number:?}"),
+            Field::Text(text) => self.write_text(text),
+            Field::Bytes(bytes) => self.write_text(&name_text(bytes)),
+            Field::Time(microseconds) => {
+                let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+                let time = epoch.checked_add(jiff::SignedDuration::from_micros(*microseconds));
+                write!(self.0, "{:.6}Z", time.map_err(io::Error::other)?)
+            }
+            Field::Copies(copies) => {
+                let pairs = copies.iter().map(|(backend, state)| format!("{backend}:{state}"));
+                self.write_text(&pairs.collect::<Vec<_>>().join(" "))
+            }
+        }
+    }
+}
+
+impl<W: Write> TableWriter for CsvWriter<W> {
+    fn push(&mut self, row: &[Field<'_>]) -> io::Result<()> {
+        for (index, field) in row.iter().enumerate() {
+            if index > 0 {
+                self.0.write_all(b",")?;
+            }
+            self.write_field(field)?;
+        }
+        self.0.write_all(b"\n")
+    }
+
+    fn finish(mut self: Box<Self>) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Timestamp;
+
+    fn line_of(row: &[Field<'_>]) -> String {
+        let mut writer = CsvWriter(BufWriter::new(Vec::new()));
+        writer.push(row).unwrap();
+        String::from_utf8(writer.0.into_inner().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn no_text_starts_a_formula() {
+        for text in ["=1+1", "+a", "-a", "@a", " =a", "\n=a", "\ta", "＝a", "'a"] {
+            assert_eq!(line_of(&[Field::Text(text.into())]), format!("\"'{text}\"\n"));
+        }
+        let row = [Field::Text("a=\"b\",".into()), Field::Null, Field::Integer(-1)];
+        assert_eq!(line_of(&row), "\"a=\"\"b\"\",\",,-1\n");
+    }
+
+    #[test]
+    fn times_are_rfc_3339_or_null() {
+        let at = |seconds| Field::time(Timestamp { seconds, nanoseconds: 1999 });
+        assert_eq!(
+            line_of(&[at(-1), at(253_402_300_799), at(i64::MAX)]),
+            "1969-12-31T23:59:59.000001Z,9999-12-31T23:59:59.000001Z,\n"
+        );
+    }
+}

@@ -1,0 +1,84 @@
+//! Writes a table for other programs, as Parquet or CSV: an inventory, or the result of a query.
+
+mod csv;
+mod parquet;
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use self::csv::CsvWriter;
+use self::parquet::ParquetWriter;
+use crate::types::Timestamp;
+
+/// The seconds of the years 1 to 9999. Python, and so pandas and Polars, can hold no other date.
+const REPRESENTABLE_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TableFormat {
+    Parquet,
+    Csv,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ColumnType {
+    Integer,
+    Real,
+    Text,
+    Bytes,
+    Time,
+    /// A list of replicas, each with its backend and state.
+    Copies,
+}
+
+/// One value of a row. It has the type of its column, or is null.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Field<'f> {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Text(Cow<'f, str>),
+    Bytes(&'f [u8]),
+    /// Microseconds since the Unix epoch.
+    Time(i64),
+    Copies(&'f [(&'f str, &'f str)]),
+}
+
+impl Field<'_> {
+    /// Returns a time, or null for one that readers cannot represent.
+    pub fn time(time: Timestamp) -> Self {
+        if !REPRESENTABLE_SECONDS.contains(&time.seconds) {
+            return Self::Null;
+        }
+        Self::Time(time.seconds * 1_000_000 + i64::from(time.nanoseconds / 1000))
+    }
+}
+
+/// Returns a name as every table spells it: itself if it is UTF-8, and else with backslash escapes.
+pub(crate) fn name_text(bytes: &[u8]) -> Cow<'_, str> {
+    std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::from)
+}
+
+/// A table that is being written. Its memory does not grow with the number of rows.
+pub(crate) trait TableWriter {
+    fn push(&mut self, row: &[Field<'_>]) -> io::Result<()>;
+
+    /// Writes the rest of the table. The caller syncs the file.
+    fn finish(self: Box<Self>) -> io::Result<()>;
+}
+
+impl TableFormat {
+    pub fn writer(
+        self,
+        out: File,
+        columns: &[(&str, ColumnType)],
+    ) -> io::Result<Box<dyn TableWriter>> {
+        Ok(match self {
+            Self::Parquet => Box::new(ParquetWriter::new(out, columns)?),
+            Self::Csv => Box::new(CsvWriter::new(out, columns)?),
+        })
+    }
+}

@@ -1,0 +1,152 @@
+//! Writes a table as Parquet.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use arrow_array::builder::{
+    ArrayBuilder, BinaryBuilder, Float64Builder, Int64Builder, ListBuilder, StringBuilder,
+    StructBuilder, TimestampMicrosecondBuilder,
+};
+use arrow_array::{ArrayRef, RecordBatch};
+use arrow_schema::{DataType, Schema, SchemaRef};
+use parquet::arrow::ArrowWriter;
+use parquet::basic::{Compression, ZstdLevel};
+use parquet::file::properties::WriterProperties;
+
+use super::{ColumnType, Field, TableWriter};
+
+/// Rows are encoded in batches of about this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// Memory limit of the open row group.
+const GROUP_BYTES: usize = 16 << 20;
+
+enum Column {
+    Integer(Int64Builder),
+    Real(Float64Builder),
+    Text(StringBuilder),
+    Bytes(BinaryBuilder),
+    Time(TimestampMicrosecondBuilder),
+    Copies(Box<ListBuilder<StructBuilder>>),
+}
+
+fn push_copies(list: &mut ListBuilder<StructBuilder>, copies: &[(&str, &str)]) -> Option<()> {
+    let element = list.values();
+    for (backend, state) in copies {
+        element.field_builder::<StringBuilder>(0)?.append_value(backend);
+        element.field_builder::<StringBuilder>(1)?.append_value(state);
+        element.append(true);
+    }
+    list.append(true);
+    Some(())
+}
+
+impl Column {
+    fn new(kind: ColumnType) -> Self {
+        match kind {
+            ColumnType::Integer => Self::Integer(Int64Builder::new()),
+            ColumnType::Real => Self::Real(Float64Builder::new()),
+            ColumnType::Text => Self::Text(StringBuilder::new()),
+            ColumnType::Bytes => Self::Bytes(BinaryBuilder::new()),
+            ColumnType::Time => Self::Time(TimestampMicrosecondBuilder::new().with_timezone("UTC")),
+            ColumnType::Copies => {
+                let text = |name| arrow_schema::Field::new(name, DataType::Utf8, false);
+                let element = StructBuilder::from_fields(vec![text("backend"), text("state")], 0);
+                Self::Copies(Box::new(ListBuilder::new(element)))
+            }
+        }
+    }
+
+    /// Returns `None` if the field has another type.
+    fn push(&mut self, field: &Field<'_>) -> Option<()> {
+        match (self, field) {
+            (Self::Integer(column), Field::Integer(value)) => column.append_value(*value),
+            (Self::Real(column), Field::Real(value)) => column.append_value(*value),
+            (Self::Text(column), Field::Text(value)) => column.append_value(value),
+            (Self::Bytes(column), Field::Bytes(value)) => column.append_value(value),
+            (Self::Time(column), Field::Time(value)) => column.append_value(*value),
+            (Self::Copies(column), Field::Copies(copies)) => push_copies(column, copies)?,
+            (Self::Integer(column), Field::Null) => column.append_null(),
+            (Self::Real(column), Field::Null) => column.append_null(),
+            (Self::Text(column), Field::Null) => column.append_null(),
+            (Self::Bytes(column), Field::Null) => column.append_null(),
+            (Self::Time(column), Field::Null) => column.append_null(),
+            (Self::Copies(column), Field::Null) => column.append_null(),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Returns the values so far, and starts over.
+    fn take(&mut self) -> ArrayRef {
+        match self {
+            Self::Integer(column) => ArrayBuilder::finish(column),
+            Self::Real(column) => ArrayBuilder::finish(column),
+            Self::Text(column) => ArrayBuilder::finish(column),
+            Self::Bytes(column) => ArrayBuilder::finish(column),
+            Self::Time(column) => ArrayBuilder::finish(column),
+            Self::Copies(column) => ArrayBuilder::finish(column.as_mut()),
+        }
+    }
+}
+
+fn approximate_size(field: &Field<'_>) -> usize {
+    let variable = match field {
+        Field::Text(text) => text.len(),
+        Field::Bytes(bytes) => bytes.len(),
+        Field::Copies(copies) => copies.iter().map(|(id, state)| id.len() + state.len()).sum(),
+        _ => 0,
+    };
+    size_of::<u64>() + variable
+}
+
+pub(super) struct ParquetWriter {
+    writer: ArrowWriter<File>,
+    schema: SchemaRef,
+    columns: Vec<Column>,
+    batch_bytes: usize,
+}
+
+impl ParquetWriter {
+    pub fn new(out: File, described: &[(&str, ColumnType)]) -> io::Result<Self> {
+        let mut columns: Vec<_> = described.iter().map(|(_, kind)| Column::new(*kind)).collect();
+        let fields = described.iter().zip(&mut columns).map(|((name, _), column)| {
+            arrow_schema::Field::new(*name, column.take().data_type().clone(), true)
+        });
+        let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
+
+        let compression = Compression::ZSTD(ZstdLevel::default());
+        let properties = WriterProperties::builder().set_compression(compression).build();
+        let writer = ArrowWriter::try_new(out, Arc::clone(&schema), Some(properties))?;
+        Ok(Self { writer, schema, columns, batch_bytes: 0 })
+    }
+
+    fn write_batch(&mut self) -> io::Result<()> {
+        self.batch_bytes = 0;
+        let arrays = self.columns.iter_mut().map(Column::take).collect();
+        let batch = RecordBatch::try_new(Arc::clone(&self.schema), arrays);
+        self.writer.write(&batch.map_err(io::Error::other)?)?;
+
+        if self.writer.memory_size() >= GROUP_BYTES {
+            self.writer.flush()?;
+        }
+        Ok(())
+    }
+}
+
+impl TableWriter for ParquetWriter {
+    fn push(&mut self, row: &[Field<'_>]) -> io::Result<()> {
+        debug_assert_eq!(row.len(), self.columns.len(), "a row has one field for each column");
+        for (column, field) in self.columns.iter_mut().zip(row) {
+            column.push(field).ok_or_else(|| io::Error::other("a value has the wrong type"))?;
+            self.batch_bytes += approximate_size(field);
+        }
+        if self.batch_bytes >= BATCH_BYTES { self.write_batch() } else { Ok(()) }
+    }
+
+    fn finish(mut self: Box<Self>) -> io::Result<()> {
+        self.write_batch()?;
+        self.writer.close()?;
+        Ok(())
+    }
+}

@@ -1,0 +1,75 @@
+//! Lets the daemon load blocks from its client during a request, through a pair of pipes.
+//!
+//! A request is a binary CID. A response is one byte for its kind, and then the block or the reason
+//! why the client lacks it. Each has its length before it, as a little-endian `u32`.
+
+use std::io::{self, ErrorKind, Read, Write};
+
+use bytes::Bytes;
+
+use crate::types::{Block, Cid, cid};
+
+const BLOCK: u8 = 0;
+const DAMAGE: u8 = 1;
+
+/// A block, or why it is damaged or missing.
+pub(crate) type Supplied = Result<Bytes, String>;
+
+fn write_frame(out: &mut impl Write, kind: &[u8], data: &[u8]) -> io::Result<()> {
+    out.write_all(&[kind, &(data.len() as u32).to_le_bytes()].concat())?;
+    out.write_all(data)
+}
+
+fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut len = [0; 4];
+    input.read_exact(&mut len)?;
+    let len = u32::from_le_bytes(len) as usize;
+    if len > Block::MAX_LEN {
+        return Err(io::Error::other(format!("a frame of {len} bytes is longer than any block")));
+    }
+
+    let mut data = vec![0; len];
+    input.read_exact(&mut data)?;
+    Ok(data)
+}
+
+/// Requests a block from the client, and verifies it.
+pub(crate) fn request_block(
+    requests: &mut impl Write,
+    responses: &mut impl Read,
+    id: &Cid,
+) -> io::Result<Supplied> {
+    write_frame(requests, &[], &cid::bytes(id))?;
+    let mut kind = [0];
+    responses.read_exact(&mut kind)?;
+    let data = read_frame(responses)?;
+
+    Ok(match kind {
+        [BLOCK] if cid::verify(id, &data) == cid::Verdict::Match => Ok(data.into()),
+        [BLOCK] => Err(format!("block {id} does not match its hash")),
+        _ => Err(String::from_utf8_lossy(&data).into_owned()),
+    })
+}
+
+/// Responds to requests until the daemon has closed one of the pipes.
+pub(crate) fn serve_blocks<E: From<io::Error>>(
+    mut requests: impl Read,
+    mut responses: impl Write,
+    load: &mut dyn FnMut(&Cid) -> Result<Supplied, E>,
+) -> Result<(), E> {
+    loop {
+        let id = match read_frame(&mut requests) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+            frame => Cid::try_from(frame?).map_err(io::Error::other)?,
+        };
+        let written = match load(&id)? {
+            Ok(block) => write_frame(&mut responses, &[BLOCK], &block),
+            Err(reason) => write_frame(&mut responses, &[DAMAGE], reason.as_bytes()),
+        };
+        match written {
+            // The response to the request says why it has ended.
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+            written => written?,
+        }
+    }
+}

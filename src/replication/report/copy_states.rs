@@ -1,0 +1,36 @@
+//! The state of a recorded replica, as every interface shows it.
+//!
+//! A record says what was last seen. Whether that still holds also depends on its backend, which may
+//! have been unreachable for too long, or be drained.
+
+use std::sync::Arc;
+
+use super::pins::{CopyStatus, recorded_status};
+use crate::metadata::{CopyRecord, CopyState};
+use crate::replication::machine::{Places, Standing};
+use crate::replication::replicator::Replicator;
+
+/// Judges replicas by the state that the backends had when it was created.
+pub(crate) struct CopyStates(Arc<Places>);
+
+impl Replicator {
+    pub(crate) fn copy_states(&self) -> CopyStates {
+        CopyStates(self.shared.registry.places())
+    }
+}
+
+impl CopyStates {
+    /// Returns what `cairn pin status` shows. That omits a replica which was released, or whose
+    /// backend has left the volume.
+    pub fn status(&self, copy: &CopyRecord) -> Option<CopyStatus> {
+        let (number, standing) = self.0.standing(copy)?;
+        let is_draining = self.0.all.get(number)?.draining;
+        (standing != Standing::Released)
+            .then(|| recorded_status(copy, standing, None, is_draining, "").0)
+    }
+
+    /// Returns the name of the status, or `released` for a replica that has none.
+    pub fn name(&self, copy: &CopyRecord) -> &'static str {
+        self.status(copy).map_or(CopyState::Released.as_str(), CopyStatus::name)
+    }
+}
