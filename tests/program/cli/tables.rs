@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::support::{PATIENCE, World, installed, run, seed, sized, wait_until, write_files};
 
-/// Runs one test of `tests/analysis/test_tables.py`, which has DuckDB, Polars and pandas.
+/// Runs one test of `tests/analysis/test_tables.py`, which has `DuckDB`, Polars and pandas.
 fn analyse(test: &str) {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
