@@ -1,16 +1,18 @@
 //! `cairn inventory`: writes one row for each path, with its attributes and its copies.
 
+mod holdings;
+
 use std::collections::HashMap;
 
+use self::holdings::Holdings;
 use super::backup::interruption::Interruption;
 use super::backup::transfer::client_output;
 use super::operation::{Context, Operation, Registered, register};
 use super::restore_points::select::State;
 use crate::metadata::tabular::{ColumnType, Field, TableWriter, name_text};
-use crate::metadata::{CopyRecord, InodeRecord, TreeView};
+use crate::metadata::{InodeRecord, TreeView};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::status::sql::{SavedTable, WriteInventory};
-use crate::replication::{CopyStates, CopyStatus};
 use crate::types::error::{Error, Result, failed, not_found};
 use crate::types::{FileKind, Ino, Name, printable};
 use crate::vfs::HIDDEN;
@@ -44,6 +46,8 @@ const COLUMNS: [(&str, ColumnType); 18] = [
 /// Number of rows between progress reports.
 const PROGRESS_EVERY: u64 = 4096;
 const CACHED_OWNERS: usize = 4096;
+/// The index of the copies takes at most this part of the memory budget.
+const INDEX_SHARE: u64 = 8;
 
 fn cannot_write(error: std::io::Error) -> Error {
     failed(format!("cannot write the inventory: {error}"))
@@ -76,9 +80,7 @@ impl Frame {
 struct Lister<'l> {
     volume: &'l Volume,
     tree: &'l TreeView<'l>,
-    /// The view that has the present copies.
-    catalog: &'l TreeView<'l>,
-    states: CopyStates,
+    holdings: Holdings<'l>,
     /// The names that this machine has for the owners.
     owners: HashMap<u32, Option<String>>,
     table: Box<dyn TableWriter>,
@@ -143,19 +145,11 @@ impl Lister<'_> {
         let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
 
         let root = inode.content.filter(|_| is_file);
-        let content =
-            root.map(|root| self.catalog.find_content(&root)).transpose().map_err(failed)?;
-        let content = content.flatten();
-        let status = |copy| Some((copy, self.states.status(copy)?));
-        let held: Vec<(&CopyRecord, _)> =
-            content.iter().flat_map(|content| &content.copies).filter_map(status).collect();
-        let copies: Vec<_> =
-            held.iter().map(|(copy, status)| (copy.backend.as_str(), status.name())).collect();
-        let is_good = |status: &CopyStatus| {
-            matches!(status, CopyStatus::Verified | CopyStatus::Claimed | CopyStatus::Draining)
-        };
-        let good_copies = held.iter().filter(|(_, status)| is_good(status)).count() as u64;
-        let if_stored = |field| if content.is_some() { field } else { Field::Null };
+        let holding = root.map(|root| self.holdings.of(&root)).transpose()?.flatten();
+        let holding = holding.as_deref();
+        let copies = holding.iter().flat_map(|holding| &holding.copies);
+        let copies: Vec<_> = copies.map(|(id, status)| (id.as_str(), status.name())).collect();
+        let good_copies = holding.map(|holding| (holding.good_copies() as u64).cast_signed());
 
         if self.owners.len() == CACHED_OWNERS {
             self.owners.clear();
@@ -180,9 +174,9 @@ impl Lister<'_> {
             Field::Integer(ino.0.cast_signed()),
             Field::Integer(inode.nlink.into()),
             text(link_target.as_deref()),
-            if_stored(Field::Integer(good_copies.cast_signed())),
-            content.as_ref().map_or(Field::Null, |content| Field::Integer(content.target.into())),
-            if_stored(Field::Copies(&copies)),
+            good_copies.map_or(Field::Null, Field::Integer),
+            holding.map_or(Field::Null, |holding| Field::Integer(holding.target_copies.into())),
+            holding.map_or(Field::Null, |_| Field::Copies(&copies)),
         ];
         self.rows += 1;
         self.table.push(&row).map_err(cannot_write)
@@ -198,11 +192,13 @@ impl Operation for WriteInventory {
 
         let mut list = |tree: &TreeView<'_>, catalog: &TreeView<'_>, top| {
             let out = client_output(client, self.fd)?;
+            let states = volume.replicator.copy_states();
+            let contents = volume.namespace.stats().pins;
+            let memory = volume.memory.budget / INDEX_SHARE;
             let lister = Lister {
                 volume,
                 tree,
-                catalog,
-                states: volume.replicator.copy_states(),
+                holdings: Holdings::new(catalog, states, contents, memory),
                 owners: HashMap::new(),
                 table: self.format.writer(out, &COLUMNS).map_err(cannot_write)?,
                 rows: 0,

@@ -114,6 +114,17 @@ impl<'n> TreeView<'n> {
         self.rows.get(&key)?.map(|value| decode(&key, &value)).transpose()
     }
 
+    /// Visits the content records in the order of their roots, which it passes as binary CIDs.
+    pub fn each_content(
+        &self,
+        visit: &mut dyn FnMut(&[u8], &ContentRecord) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let prefix = [keys::CONTENT];
+        self.rows.try_scan(&prefix, &keys::end_of(&prefix), |key, value| {
+            Ok(visit(&key[prefix.len()..], &decode(key, value)?))
+        })
+    }
+
     /// Returns the names and values of the extended attributes that users can see.
     pub fn xattrs(&self, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         xattrs::all_of(self.rows.as_ref(), ino)

@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
 
 use arrow_array::builder::{
     ArrayBuilder, BinaryBuilder, Float64Builder, Int64Builder, ListBuilder, StringBuilder,
@@ -15,6 +17,7 @@ use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::properties::WriterProperties;
 
 use super::{ColumnType, Field, TableWriter};
+use crate::runtime::Worker;
 
 /// Rows are encoded in batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;
@@ -100,8 +103,55 @@ fn approximate_size(field: &Field<'_>) -> usize {
     size_of::<u64>() + variable
 }
 
+/// Encodes and compresses batches on a thread of its own, while the caller produces the next.
+struct Encoder {
+    /// `None` once the thread has been stopped.
+    running: Option<(SyncSender<RecordBatch>, JoinHandle<io::Result<ArrowWriter<File>>>)>,
+}
+
+impl Encoder {
+    fn start(mut writer: ArrowWriter<File>) -> io::Result<Self> {
+        let (sender, batches) = sync_channel::<RecordBatch>(1);
+        let thread = Worker::new("cairn-parquet").spawn(move || -> io::Result<_> {
+            for batch in batches {
+                writer.write(&batch)?;
+                if writer.memory_size() >= GROUP_BYTES {
+                    writer.flush()?;
+                }
+            }
+            Ok(writer)
+        })?;
+        Ok(Self { running: Some((sender, thread)) })
+    }
+
+    fn write(&mut self, batch: RecordBatch) -> io::Result<()> {
+        if self.running.as_ref().is_some_and(|(sender, _)| sender.send(batch).is_ok()) {
+            return Ok(());
+        }
+        // The thread ends early only with an error.
+        self.stop().and(Err(io::ErrorKind::BrokenPipe.into()))
+    }
+
+    /// Waits for the batches so far. The file has no footer yet, so no reader takes it for whole.
+    fn stop(&mut self) -> io::Result<ArrowWriter<File>> {
+        let (sender, thread) = self.running.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        drop(sender);
+        thread.join().map_err(|_| io::Error::other("the Parquet thread panicked"))?
+    }
+}
+
+impl Drop for Encoder {
+    fn drop(&mut self) {
+        if self.running.is_some()
+            && let Err(error) = self.stop()
+        {
+            tracing::debug!(%error, "cannot write a table that was abandoned");
+        }
+    }
+}
+
 pub(super) struct ParquetWriter {
-    writer: ArrowWriter<File>,
+    encoder: Encoder,
     schema: SchemaRef,
     columns: Vec<Column>,
     batch_bytes: usize,
@@ -118,19 +168,14 @@ impl ParquetWriter {
         let compression = Compression::ZSTD(ZstdLevel::default());
         let properties = WriterProperties::builder().set_compression(compression).build();
         let writer = ArrowWriter::try_new(out, Arc::clone(&schema), Some(properties))?;
-        Ok(Self { writer, schema, columns, batch_bytes: 0 })
+        Ok(Self { encoder: Encoder::start(writer)?, schema, columns, batch_bytes: 0 })
     }
 
     fn write_batch(&mut self) -> io::Result<()> {
         self.batch_bytes = 0;
         let arrays = self.columns.iter_mut().map(Column::take).collect();
         let batch = RecordBatch::try_new(Arc::clone(&self.schema), arrays);
-        self.writer.write(&batch.map_err(io::Error::other)?)?;
-
-        if self.writer.memory_size() >= GROUP_BYTES {
-            self.writer.flush()?;
-        }
-        Ok(())
+        self.encoder.write(batch.map_err(io::Error::other)?)
     }
 }
 
@@ -146,7 +191,7 @@ impl TableWriter for ParquetWriter {
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
         self.write_batch()?;
-        self.writer.close()?;
+        self.encoder.stop()?.close()?;
         Ok(())
     }
 }

@@ -1,0 +1,119 @@
+//! Finds the copies of each file of an inventory.
+//!
+//! The files come in the order of their paths, and the content records are stored in the order of
+//! their CIDs. In a large volume, each lookup would therefore decompress a table block. So a long
+//! inventory reads the records once, in their own order, into a compact index.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use crate::metadata::{ContentRecord, CopyRecord, TreeView};
+use crate::replication::{CopyStates, CopyStatus};
+use crate::types::error::{Result, failed};
+use crate::types::{BackendId, Cid, cid};
+
+/// A lookup costs about as much as reading this many records in order.
+const RECORDS_PER_LOOKUP: u64 = 16;
+/// The most distinct holdings in the index. A volume usually has a handful.
+const MAX_HOLDINGS: usize = 4096;
+
+/// A version 1 CID with a 256-bit hash. Other CIDs are not indexed.
+type Key = [u8; 36];
+/// A content, and the position of its holding.
+type Entry = (Key, u16);
+
+/// Where a content is stored. Most contents have the same.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(super) struct Holding {
+    pub target_copies: u8,
+    pub copies: Vec<(BackendId, CopyStatus)>,
+}
+
+impl Holding {
+    fn of(content: &ContentRecord, states: &CopyStates) -> Self {
+        let shown = |copy: &CopyRecord| Some((copy.backend.clone(), states.status(copy)?));
+        let copies = content.copies.iter().filter_map(shown).collect();
+        Self { target_copies: content.target, copies }
+    }
+
+    pub fn good_copies(&self) -> usize {
+        let is_good = |status: CopyStatus| {
+            matches!(status, CopyStatus::Verified | CopyStatus::Claimed | CopyStatus::Draining)
+        };
+        self.copies.iter().filter(|(_, status)| is_good(*status)).count()
+    }
+}
+
+/// The holdings of as many contents as fit. Any other content is looked up.
+#[derive(Default)]
+struct Index {
+    /// Sorted by key.
+    entries: Vec<Entry>,
+    holdings: Vec<Rc<Holding>>,
+}
+
+impl Index {
+    fn read(catalog: &TreeView<'_>, states: &CopyStates, capacity: usize) -> Result<Self> {
+        let mut index = Self { entries: Vec::with_capacity(capacity), holdings: Vec::new() };
+        let mut positions: HashMap<Holding, u16> = HashMap::new();
+
+        let mut add = |root: &[u8], content: &ContentRecord| {
+            if index.entries.len() == capacity || index.holdings.len() == MAX_HOLDINGS {
+                return ControlFlow::Break(());
+            }
+            if let Ok(key) = Key::try_from(root) {
+                let position = positions.entry(Holding::of(content, states));
+                let position = *position.or_insert_with_key(|holding| {
+                    index.holdings.push(Rc::new(holding.clone()));
+                    (index.holdings.len() - 1) as u16
+                });
+                index.entries.push((key, position));
+            }
+            ControlFlow::Continue(())
+        };
+        catalog.each_content(&mut add).map_err(failed)?;
+
+        debug_assert!(index.entries.is_sorted(), "a scan returns its keys in order");
+        Ok(index)
+    }
+
+    fn get(&self, root: &Cid) -> Option<Rc<Holding>> {
+        let key = Key::try_from(cid::bytes(root)).ok()?;
+        let found = self.entries.binary_search_by(|(known, _)| known.cmp(&key)).ok()?;
+        self.holdings.get(usize::from(self.entries[found].1)).cloned()
+    }
+}
+
+pub(super) struct Holdings<'h> {
+    /// The view that has the present copies.
+    catalog: &'h TreeView<'h>,
+    states: CopyStates,
+    /// The number of entries that the index may have.
+    capacity: usize,
+    lookups: u64,
+    index: Option<Index>,
+}
+
+impl<'h> Holdings<'h> {
+    /// `contents` is about the number of records in `catalog`.
+    pub fn new(catalog: &'h TreeView<'h>, states: CopyStates, contents: u64, memory: u64) -> Self {
+        let capacity = contents.min(memory / size_of::<Entry>() as u64) as usize;
+        Self { catalog, states, capacity, lookups: 0, index: None }
+    }
+
+    /// Returns `None` if the volume no longer stores this content.
+    pub fn of(&mut self, root: &Cid) -> Result<Option<Rc<Holding>>> {
+        // The index is read once the lookups have cost as much, so a small directory never pays for it.
+        if self.index.is_none() && self.lookups * RECORDS_PER_LOOKUP > self.capacity as u64 {
+            self.index = Some(Index::read(self.catalog, &self.states, self.capacity)?);
+        }
+        if let Some(holding) = self.index.as_ref().and_then(|index| index.get(root)) {
+            return Ok(Some(holding));
+        }
+
+        self.lookups += 1;
+        let content = self.catalog.find_content(root).map_err(failed)?;
+        Ok(content.map(|content| Rc::new(Holding::of(&content, &self.states))))
+    }
+}
