@@ -137,7 +137,7 @@ pub(super) fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
 
 /// Creates and opens a private entry that has no content. `target` is that of a symbolic link, and
 /// `rdev` the number of a device.
-pub(super) fn create_empty(
+pub(crate) fn create_empty(
     path: &Path,
     kind: FileKind,
     target: &[u8],

@@ -30,6 +30,7 @@ mod tree_path;
 
 #[cfg(any(test, fuzzing))]
 pub use self::backup::repository::fuzz::fuzz_backup_part;
+pub(crate) use self::destination::create_empty;
 pub use self::error::{ArchiveError, io_error};
 pub(crate) use self::export::export_measured;
 pub use self::export::{ExportReport, Soon, export, export_telling};

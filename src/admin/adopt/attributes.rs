@@ -160,10 +160,6 @@ impl Attributes {
         })
     }
 
-    pub fn file_type(&self) -> FileType {
-        KINDS.iter().find(|(_, kind)| *kind == self.kind).map_or(FileType::Unknown, |found| found.0)
-    }
-
     /// Compares everything that neither reading an entry nor moving it aside changes.
     pub fn matches(&self, other: Self) -> bool {
         *self == Self { atime: self.atime, flags: self.flags, ..other }

@@ -1,19 +1,16 @@
 //! Writes files of the volume into the work directory of a plain folder, and reads them back.
 
-use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{Advice, CWD, Mode};
+use rustix::fs::Advice;
 
 use super::attributes::Attributes;
 use super::contents::VolumeFile;
 use super::folder::{Folder, open_for_reading};
 use super::ledger::Item;
+use crate::archive::create_empty;
 use crate::runtime::Directory;
 use crate::types::{FileKind, Ino};
 use crate::vfs::Vfs;
@@ -32,20 +29,14 @@ impl PlainFiles<'_> {
         let ino = item.inode()?;
         let attributes = Attributes::of_inode(vfs, ino).map_err(io::Error::other)?;
         let path = self.work.entry(item.first().work_name());
-        match attributes.kind {
-            FileKind::File => {
-                let plain = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-                VolumeFile::open(vfs, ino)?.copy_to(&plain, copied)?;
-                // `syncfs` does not reach a FUSE filesystem, such as NTFS-3G.
-                if self.folder.is_fuse()? { plain.sync_all() } else { Ok(()) }
-            }
-            FileKind::Symlink => symlink(OsStr::from_bytes(&attributes.target), path),
-            _ => {
-                let mode = Mode::RUSR | Mode::WUSR;
-                let device = attributes.rdev.into();
-                Ok(rustix::fs::mknodat(CWD, path, attributes.file_type(), mode, device)?)
-            }
+        let plain = create_empty(&path, attributes.kind, &attributes.target, attributes.rdev)?;
+        if attributes.kind != FileKind::File {
+            return Ok(());
         }
+
+        VolumeFile::open(vfs, ino)?.copy_to(&plain, copied)?;
+        // `syncfs` does not reach a FUSE filesystem, such as NTFS-3G.
+        if self.folder.is_fuse()? { plain.sync_all() } else { Ok(()) }
     }
 
     /// Returns whether the disk has the content of `ino` at `path`.
