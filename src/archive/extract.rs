@@ -4,7 +4,7 @@
 //! attributes last, because a mode may forbid creating the entries below.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, ErrorKind};
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -24,6 +24,7 @@ use super::destination::{
 };
 use super::error::ArchiveError;
 use super::node::ImportNode;
+use super::origin::write_car_file;
 use super::tree::{Step, Tree};
 use crate::content::{ContentError, Link, Node, Run, parse_node, runs, zeros_for};
 use crate::runtime::{Refusal, SavedAttributes, Writeback, descriptor_path, if_exists};
@@ -129,6 +130,15 @@ fn archive_failure(error: ArchiveError) -> BackupError {
     if error.is_damage() { BackupError::Damaged(text) } else { BackupError::Failed(text) }
 }
 
+/// The node behind a name.
+struct Entry {
+    node: ImportNode,
+    /// See [`Step::Make`].
+    dag: Option<Cid>,
+    /// Hard links share it.
+    id: u64,
+}
+
 struct Extractor<'e, 'p> {
     tree: &'e Tree<'e>,
     options: &'e Options,
@@ -181,13 +191,13 @@ impl Extractor<'_, '_> {
 
     fn step(&mut self, step: Step) -> Result<u64> {
         match step {
-            Step::Make { path, node, .. } => {
+            Step::Make { path, node, dag, .. } => {
                 self.nodes += 1;
                 let path = self.tree.file_path(&path, node.kind);
-                self.create(&path, &node, self.nodes)?;
+                self.create(&path, &Entry { node, dag, id: self.nodes })?;
             }
-            Step::Link { path, node, original, .. } => {
-                self.create(&path.to_bytes(), &original, node)?;
+            Step::Link { path, node, original, dag, .. } => {
+                self.create(&path.to_bytes(), &Entry { node: original, dag, id: node })?;
             }
             Step::Lost { path, reason } => {
                 let path = path.to_bytes();
@@ -200,8 +210,9 @@ impl Extractor<'_, '_> {
         Ok(self.nodes)
     }
 
-    /// Creates a name of the node with the number `id`, if it is selected.
-    fn create(&mut self, path: &[u8], node: &ImportNode, id: u64) -> Result<()> {
+    /// Creates a name, if it is selected.
+    fn create(&mut self, path: &[u8], entry: &Entry) -> Result<()> {
+        let node = &entry.node;
         let is_directory = node.kind == FileKind::Directory;
         if path.is_empty() {
             return self.create_top(node);
@@ -215,7 +226,7 @@ impl Extractor<'_, '_> {
         let created = if is_directory {
             self.create_directory(path, node)
         } else {
-            self.create_name(path, node, id)
+            self.create_name(path, entry)
         };
         self.confine(path, created)
     }
@@ -260,8 +271,8 @@ impl Extractor<'_, '_> {
                 && (!sets_attributes || fs::set_permissions(directory.itself(), private).is_err())
             {
                 let reason = format!(
-                    "this directory keeps its permissions, so it lets in users whom the archive's \
-                     mode {:o} keeps out",
+                    "this directory keeps its permissions, so it lets in users whom the mode \
+                     {:o} of a new one would keep out",
                     mode & 0o777
                 );
                 self.report.warnings.add(path, reason);
@@ -277,7 +288,8 @@ impl Extractor<'_, '_> {
     }
 
     /// Creates a name that is no directory.
-    fn create_name(&mut self, path: &[u8], node: &ImportNode, id: u64) -> Result<()> {
+    fn create_name(&mut self, path: &[u8], entry: &Entry) -> Result<()> {
+        let Entry { node, id, .. } = entry;
         let place = self.destination.place(path)?;
         let found = if_exists(place.symlink_metadata())?;
         if found.as_ref().is_some_and(fs::Metadata::is_dir) {
@@ -290,7 +302,7 @@ impl Extractor<'_, '_> {
         }
 
         let temporary = place.with_file_name(&self.temporary);
-        let created = self.create_temporary(&temporary, path, node, id, exists);
+        let created = self.create_temporary(&temporary, path, entry, exists);
         if let Err(error) = created.and_then(|()| Ok(publish(&temporary, &place, exists)?)) {
             remove_if_present(&temporary)?;
             return Err(error);
@@ -311,10 +323,10 @@ impl Extractor<'_, '_> {
         &mut self,
         temporary: &Path,
         path: &[u8],
-        node: &ImportNode,
-        id: u64,
+        entry: &Entry,
         replaces: bool,
     ) -> Result<()> {
+        let Entry { node, dag, id } = entry;
         let first_name: Option<Vec<u8>> =
             (self.db.prepare_cached("SELECT path FROM names WHERE node = ?")?)
                 .query_row([id.cast_signed()], |row| row.get(0))
@@ -325,7 +337,10 @@ impl Extractor<'_, '_> {
 
         let created = if let Some(content) = &node.content {
             let file = create_file(temporary, node)?;
-            self.write_content(&file, &content.link)?;
+            match dag {
+                Some(root) => self.write_dag(&file, root)?,
+                None => self.write_content(&file, &content.link)?,
+            }
             if replaces {
                 file.sync_all()?;
             }
@@ -339,6 +354,15 @@ impl Extractor<'_, '_> {
             self.report.warnings.add(path, refusal);
         }
         Ok(())
+    }
+
+    /// Writes a DAG without files as the CAR file that an import makes of it.
+    fn write_dag(&self, file: &File, root: &Cid) -> Result<()> {
+        let mut out = BufWriter::new(file);
+        match write_car_file(self.tree.archive(), root, &mut out) {
+            Ok(()) => Ok(out.flush()?),
+            Err(error) => Err(archive_failure(error)),
+        }
     }
 
     /// Writes the leaves of a file, and leaves its zeros as holes.
@@ -439,7 +463,7 @@ pub(crate) fn extract(
     };
 
     let mut failure = None;
-    let walked = tree.walk(None, None, &mut |step| {
+    let walked = tree.walk_files(&mut |step| {
         extractor.step(step).map_err(|error| {
             // This error only stops the walk; `failure` is the one reported.
             failure = Some(error);

@@ -1,6 +1,7 @@
 //! Collects what an import needs to keep its CIDs: origins and block files (decision 0041).
 
 use std::collections::HashSet;
+use std::io::Write;
 
 use bytes::Bytes;
 use data_encoding::BASE64;
@@ -10,6 +11,7 @@ use super::error::ArchiveError;
 use super::import::Archive;
 use super::node::ImportContent;
 use crate::content::block_file::BlockFile;
+use crate::content::car::{encode_wide_header, put_section_head};
 use crate::content::{Link, Node, Sink, inline_block, ipld, parse_node};
 use crate::metadata::{EntriesDigest, Origin};
 use crate::types::{Cid, Name};
@@ -44,23 +46,52 @@ pub(super) fn car_file(
         )));
     }
     let mut file = BlockFile::car(archive.original_cid(root), sink)?;
-    let (mut stack, mut seen) = (vec![Key::of(root)], HashSet::new());
-    while let Some(key) = stack.pop() {
-        let id = key.cid();
-        if !seen.insert(key) {
-            continue;
-        }
+    each_block(archive, root, &mut |id, data| {
         *budget = budget.checked_sub(1).ok_or_else(|| {
             let reason = "its DAGs repeat too many blocks (expansion limit); use --as-car";
             ArchiveError::Unusable(reason.into())
         })?;
-        let data = archive.load(&id)?;
-        stack.extend(ipld::children(&id, &data)?.iter().rev().map(|child| Key::of(&child.cid)));
-        if inline_block(&id).is_none() {
-            file.push(&id, data, sink)?;
+        if inline_block(id).is_none() {
+            file.push(id, data, sink)?;
+        }
+        Ok(())
+    })?;
+    Ok(content(file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?))
+}
+
+/// Writes the bytes of the file that [`car_file`] stores.
+pub(super) fn write_car_file(
+    archive: &Archive,
+    root: &Cid,
+    out: &mut dyn Write,
+) -> Result<(), ArchiveError> {
+    out.write_all(&encode_wide_header(&[archive.original_cid(root)])?)?;
+    each_block(archive, root, &mut |id, data| {
+        if inline_block(id).is_none() {
+            put_section_head(out, id, data.len() as u64)?;
+            out.write_all(&data)?;
+        }
+        Ok(())
+    })
+}
+
+/// Visits each block under `root` once, depth first.
+fn each_block(
+    archive: &Archive,
+    root: &Cid,
+    visit: &mut dyn FnMut(&Cid, Bytes) -> Result<(), ArchiveError>,
+) -> Result<(), ArchiveError> {
+    let mut stack = vec![Key::of(root)];
+    let mut seen = HashSet::new();
+    while let Some(key) = stack.pop() {
+        let id = key.cid();
+        if seen.insert(key) {
+            let data = archive.load(&id)?;
+            stack.extend(ipld::children(&id, &data)?.iter().rev().map(|child| Key::of(&child.cid)));
+            visit(&id, data)?;
         }
     }
-    Ok(content(file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?))
+    Ok(())
 }
 
 /// A directory whose entries are being created.

@@ -31,10 +31,18 @@ const MAX_NOTES: usize = 100;
 
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
 pub(crate) enum Step {
-    /// Creates a node, with its parent directory and name unless it is the root.
-    Make { place: Option<(u64, Name)>, path: TreePath, node: ImportNode },
+    /// Creates a node, with its parent directory and name unless it is the root. `dag` is the root of
+    /// a DAG without files, if the node is the CAR file of one.
+    Make { place: Option<(u64, Name)>, path: TreePath, node: ImportNode, dag: Option<Cid> },
     /// Adds a hard link to the existing `node`, which was created from `original`.
-    Link { parent: u64, name: Name, path: TreePath, node: u64, original: ImportNode },
+    Link {
+        parent: u64,
+        name: Name,
+        path: TreePath,
+        node: u64,
+        original: ImportNode,
+        dag: Option<Cid>,
+    },
     /// Reports what a salvage leaves out.
     Lost { path: TreePath, reason: String },
     /// A directory has all of its entries, so its times can be set.
@@ -112,6 +120,11 @@ impl<'a> Tree<'a> {
         }
     }
 
+    /// Like [`Self::walk`], for a caller that stores no block.
+    pub fn walk_files(&self, visit: &mut Visit<'_>) -> Result<Vec<String>, ArchiveError> {
+        self.walk(None, Some(&mut |_, _| Ok(())), visit)
+    }
+
     /// Visits every step, each directory before its entries. Content with the profile `own` gets an
     /// empty profile name. Returns notes on disagreements between the metadata and the tree.
     ///
@@ -147,7 +160,8 @@ impl<'a> Tree<'a> {
         }?;
         if let Some(damage) = &self.metadata_damage {
             let reason = format!(
-                "the modes, owners, times and hard links are lost, so the top is private: {damage}"
+                "the modes, owners, times and hard links are lost, so a new top directory is \
+                 private: {damage}"
             );
             walk.step(Step::Lost { path: TreePath::default(), reason })?;
         }
@@ -239,7 +253,12 @@ impl Walk<'_, '_, '_> {
             path = path.join(name.as_bytes());
             self.note(|| format!("what has lost its directory is in {name:?}, named by its CID"));
             let place = Some((parent, name));
-            self.step(Step::Make { place, path: path.clone(), node: private_directory() })?
+            self.step(Step::Make {
+                place,
+                path: path.clone(),
+                node: private_directory(),
+                dag: None,
+            })?
         } else {
             // The walk of a root reports its damage.
             let is_metadata =
@@ -253,7 +272,7 @@ impl Walk<'_, '_, '_> {
                         .to_owned()
                 });
             }
-            self.step(Step::Make { place: None, path: path.clone(), node })?
+            self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?
         };
 
         let mut seen = HashSet::new();
@@ -279,7 +298,8 @@ impl Walk<'_, '_, '_> {
         let (mut node, origin) = match self.node(root) {
             Err(error) if !self.archive.orphans().is_empty() && self.can_skip(&error) => {
                 let node = private_directory();
-                let top = self.step(Step::Make { place: None, path: path.clone(), node })?;
+                let top =
+                    self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?;
                 return self.skip(path, error).map(|()| Some(top));
             }
             found => found?,
@@ -314,7 +334,8 @@ impl Walk<'_, '_, '_> {
     ) -> Result<u64, ArchiveError> {
         let (is_directory, atime, mtime) =
             (node.kind == FileKind::Directory, node.atime, node.mtime);
-        let node = self.step(Step::Make { place, path: path.clone(), node })?;
+        let dag = self.dag_of(&node, cid);
+        let node = self.step(Step::Make { place, path: path.clone(), node, dag })?;
         if let Some(origin) = origin.filter(|_| self.sink.is_some()) {
             self.step(Step::Origin { node, origin, blocks: None })?;
         }
@@ -329,6 +350,12 @@ impl Walk<'_, '_, '_> {
             self.stack.push(PendingDirectory { node, path, cid, ino, atime, mtime });
         }
         Ok(node)
+    }
+
+    /// Returns `cid` if the content of its node is a CAR file, whose root the archive lacks.
+    fn dag_of(&self, node: &ImportNode, cid: Cid) -> Option<Cid> {
+        let root = node.content.as_ref()?.link.cid;
+        (root != cid && !self.archive.has(&root)).then_some(cid)
     }
 
     fn note(&mut self, text: impl FnOnce() -> String) {
@@ -436,7 +463,9 @@ impl Walk<'_, '_, '_> {
                 Some(made) if made.cid == Some(cid) => {
                     rows.describe(found, &mut node)?;
                     let parent = open.node;
-                    let link = Step::Link { parent, name, path, node: made.node, original: node };
+                    let dag = self.dag_of(&node, cid);
+                    let link =
+                        Step::Link { parent, name, path, node: made.node, original: node, dag };
                     return self.step(link).map(drop);
                 }
                 Some(_) => {}
@@ -470,11 +499,11 @@ impl Walk<'_, '_, '_> {
             let path = open.path.join(name.as_bytes());
             match (rows.made(ino)?, rows.special(ino)?) {
                 (Some(CreatedNode { node, cid: None }), Some(original)) => {
-                    (self.visit)(Step::Link { parent, name, path, node, original })?;
+                    (self.visit)(Step::Link { parent, name, path, node, original, dag: None })?;
                 }
                 (None, Some(node)) => {
                     let place = Some((parent, name));
-                    let node = (self.visit)(Step::Make { place, path, node })?;
+                    let node = (self.visit)(Step::Make { place, path, node, dag: None })?;
                     rows.set_made(ino, &CreatedNode { node, cid: None })?;
                 }
                 _ if lacks_names => {

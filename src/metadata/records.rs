@@ -66,6 +66,14 @@ pub struct InodeRecord {
     pub former: Option<Cid>,
 }
 
+impl InodeRecord {
+    /// Returns the ctime once data with this `mtime` is committed. An mtime that the record has
+    /// already was set by a call, to any value. Another is the time of a later write.
+    pub(crate) fn ctime_with(&self, mtime: Timestamp) -> Timestamp {
+        if mtime == self.mtime { self.ctime } else { self.ctime.max(mtime) }
+    }
+}
+
 /// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DentryRecord {

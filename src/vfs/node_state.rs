@@ -159,8 +159,8 @@ impl NodeState {
         self.staging = Some(staging);
         self.unjournaled.invalidate();
         self.changed(None);
+        self.record.ctime = self.record.ctime_with(mtime);
         self.record.mtime = mtime;
-        self.record.ctime = self.record.ctime.max(mtime);
     }
 
     pub fn note_recorded(&mut self) {

@@ -161,11 +161,14 @@ class Tables(unittest.TestCase):
 
     def test_inventory(self):
         plant(random.Random(1))
-        odd = ["=HYPERLINK(A1)", '-quote"d,\nline', "'apostrophe", os.fsdecode(b"latin-\xe9")]
+        odd = ["=HYPERLINK(A1)", '-quote"d,\nline', "'apostrophe", os.fsdecode(b"latin-\xe9"), r"latin-\xe9"]
         for name in odd:
             (MOUNT / name).write_text("odd")
         os.utime(MOUNT / odd[0], ns=(0, -1_500_000_000))
         os.utime(MOUNT / odd[1], (0, 10**12))
+        with open(MOUNT / "future", "wb", buffering=0) as file:
+            file.write(b"dated before its commit")
+            os.utime(file.fileno(), (0, 13_580_000_000))
         os.mkfifo(MOUNT / "pipe")
         cairn("snapshot", "create", "before", "--path", "mnt")
         (MOUNT / "later").write_text("later")
@@ -176,7 +179,7 @@ class Tables(unittest.TestCase):
         paths = [path for path in MOUNT.rglob("*") if not path.parts[1].startswith(".")]
         self.assertEqual(len(rows), len(paths))
         for path in paths:
-            row = rows[str(path.relative_to(MOUNT)).replace("\udce9", r"\xe9")]
+            row = rows[str(path.relative_to(MOUNT)).replace("\\", "\\\\").replace("\udce9", r"\xe9")]
             found = path.lstat()
             self.assertEqual(
                 [row[name] for name in ["mode", "uid", "gid", "ino", "links"]],
@@ -188,6 +191,8 @@ class Tables(unittest.TestCase):
                 self.assertEqual(row["good_copies"], 3 if found.st_size else None)
         self.assertEqual(rows[odd[0]]["modified"].timestamp(), -1.5)
         self.assertIsNone(rows[odd[1]]["modified"])
+        self.assertEqual(rows["future"]["modified"].year, 2400)
+        self.assertLessEqual(rows["future"]["changed"], rows["later"]["changed"])
         self.assertEqual(rows["symlink"]["link_target"], "a")
         self.assertEqual({copy["backend"] for copy in rows["later"]["copies"]}, {"local", "b", "c"})
         self.assertEqual(set(pandas.read_parquet("files.parquet")["path"]), set(rows))

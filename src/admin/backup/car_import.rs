@@ -82,7 +82,7 @@ impl Operation for Import {
         let imported = job.unpack(&self.path, spool, unpacking, progress)?;
         drop(read);
 
-        let waits = await_copies(volume, &self.path, progress)?;
+        let waits = await_copies(volume, &self.path, &imported.damaged, progress)?;
         Ok(ImportedTree { waits, ..imported })
     }
 }
@@ -166,7 +166,7 @@ fn validate_tree<'t>(
     progress: Progress<'_>,
 ) -> Result<(Tree<'t>, u64), ArchiveError> {
     let mut done = 0u64;
-    let walked = tree.walk(None, Some(&mut |_, _| Ok(())), &mut |step| {
+    let walked = tree.walk_files(&mut |step| {
         if step.is_entry() {
             done += 1;
             if done.is_multiple_of(PROGRESS_EVERY) {

@@ -241,7 +241,7 @@ impl Operation for ImportBackup {
                 report.warnings.add(&path, format_args!("cannot set the quota: {error}"));
             }
         }
-        if let Some(shortage) = await_copies(volume, &to, job.progress)? {
+        if let Some(shortage) = await_copies(volume, &to, &report.damaged, job.progress)? {
             report.warnings.add(&self.path, shortage);
         }
         if let Some(id) = backend.filter(|id| !id.is_local()) {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::interruption::Interruption;
 use crate::admin::files::info::sync;
+use crate::archive::backup::manifest::Problems;
 use crate::content::{ContentError, FileBuilder, FileVisitor, Profile, Subtree, visit_file};
 use crate::metadata::{Origin, SetAttributes};
 use crate::protocol::handler::Progress;
@@ -315,16 +316,21 @@ impl FileVisitor for Copier<'_, '_> {
 }
 
 /// Waits until the new files at `path` have the copies that their level requires, with their names.
-/// Returns why they lack them, if their policy lets that pass.
+/// Returns why they lack them, if their policy lets that pass. It also does so if the source had
+/// `damaged` paths: the command fails for those, and must still name them.
 pub(super) fn await_copies(
     volume: &Volume,
     path: &[u8],
+    damaged: &Problems,
     progress: Progress<'_>,
 ) -> Result<Option<String>> {
-    let synced = sync(volume, path, Patience::WhileUploading, progress).map_err(|error| {
-        let error =
-            error.after("the files are in place, but lack the copies that their policy requires");
-        error.with_hint("keep their source until `cairn sync` succeeds")
-    })?;
-    Ok(synced.waits)
+    match sync(volume, path, Patience::WhileUploading, progress) {
+        Ok(synced) => Ok(synced.waits),
+        Err(error) if damaged.count > 0 => Ok(Some(format!(
+            "The intact files lack the copies that their policy requires: {error}."
+        ))),
+        Err(error) => Err(error
+            .after("the files are in place, but lack the copies that their policy requires")
+            .with_hint("keep their source until `cairn sync` succeeds")),
+    }
 }

@@ -229,6 +229,10 @@ fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link> {
     Ok(link)
 }
 
+fn cannot_write(error: std::io::Error) -> Error {
+    failed(format!("cannot write the archive: {error}")).caused_by(error)
+}
+
 /// Writes an archive. If a block cannot be read, `failed_block` is set to it.
 fn write(
     volume: &Volume,
@@ -259,12 +263,15 @@ fn write(
             progress(ProgressReport { what: what.into(), done, total: Some(total) });
         },
     )
-    .map_err(archive_error)?;
-    out.flush().map_err(failed)?;
+    .map_err(|error| match error {
+        ArchiveError::Io(error) if failed_block.is_none() => cannot_write(error),
+        other => archive_error(other),
+    })?;
+    out.flush().map_err(cannot_write)?;
     // Sync a regular file, and ignore the `EINVAL` that a pipe returns.
     match file.sync_all() {
         Err(e) if e.raw_os_error() != Some(rustix::io::Errno::INVAL.raw_os_error()) => {
-            Err(failed(e))
+            Err(cannot_write(e))
         }
         _ => Ok(report),
     }

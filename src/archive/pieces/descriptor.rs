@@ -1,6 +1,8 @@
 //! The root of one piece among several: a directory of its subtrees, with a file that names the
 //! root of the whole tree.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +54,30 @@ impl Descriptor {
             directory(vec![DirectoryEntry { name: DESCRIPTOR_NAME.into(), link }, subtrees])?;
         blocks.reverse();
         Ok((root.cid, blocks))
+    }
+
+    /// Returns the blocks that [`Self::build`] has added, if `root` is the root of a piece.
+    pub fn own_blocks(
+        root: &Cid,
+        load: &dyn Fn(&Cid) -> std::io::Result<Option<Bytes>>,
+    ) -> Result<Vec<Cid>, ArchiveError> {
+        let mut stack = Vec::from_iter(Self::find(root, load)?.map(|_| *root));
+        let mut blocks = HashSet::new();
+        while let Some(id) = stack.pop() {
+            if !blocks.insert(id) {
+                continue;
+            }
+            match load(&id)?.map(|data| parse_node(&id, &data)) {
+                Some(Ok(Node::Directory { entries, .. })) if id == *root => {
+                    stack.extend(entries.iter().map(|entry| entry.link.cid));
+                }
+                Some(Ok(Node::Shard { shards, .. })) => {
+                    stack.extend(shards.iter().map(|shard| shard.cid));
+                }
+                _ => {}
+            }
+        }
+        Ok(blocks.into_iter().collect())
     }
 
     /// Returns the descriptor under `root`, if that is the root of a piece.

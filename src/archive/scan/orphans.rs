@@ -6,17 +6,26 @@ use super::spool::Spool;
 use crate::archive::block_index::{BlockTable, Key};
 use crate::archive::error::ArchiveError;
 use crate::archive::limits::Allowance;
+use crate::archive::pieces::descriptor::Descriptor;
 use crate::content::parse_node;
-use crate::types::{Cid, cid};
+use crate::types::{Cid, WideCid, cid};
 
-/// Returns up to `limit` blocks that are under no root, and to which no other block links.
+/// Returns up to `limit` blocks that are under no root, and to which no other block links. What wraps
+/// the subtrees of a piece among the `declared` roots is no part of the tree, and does not count.
 pub(super) fn find_orphans(
     block_table: &BlockTable,
     spool: &Spool,
     allowance: &Allowance,
+    declared: &[WideCid],
     limit: usize,
 ) -> Result<Vec<Cid>, ArchiveError> {
-    let unreached = || block_table.iter().filter(|stored| stored.is_extra());
+    let mut wrappers = HashSet::new();
+    for root in declared {
+        let blocks = Descriptor::own_blocks(&root.narrow(), &|id| block_table.load(spool, id))?;
+        wrappers.extend(blocks.iter().map(Key::of));
+    }
+    let unreached =
+        || block_table.iter().filter(|stored| stored.is_extra() && !wrappers.contains(&stored.key));
 
     let mut linked = HashSet::new();
     for stored in unreached() {

@@ -354,6 +354,7 @@ impl Scanner {
         let Self {
             first_header,
             archives,
+            roots: declared,
             spool,
             mut block_table,
             mut report,
@@ -369,7 +370,7 @@ impl Scanner {
 
         let mut orphans = Vec::new();
         if tolerance == Tolerance::Damage && dag_stats.may_lack_directory {
-            orphans = find_orphans(&block_table, &spool, &allowance, MAX_ROOTS)?;
+            orphans = find_orphans(&block_table, &spool, &allowance, &declared, MAX_ROOTS)?;
             // The limits apply to the orphans too, so everything is added up again.
             block_table.forget_reached();
             let all = roots.iter().copied().chain(orphans.iter().map(|id| (*id).into()));

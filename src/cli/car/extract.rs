@@ -144,9 +144,11 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
     print_warning(&read.archive, output);
 
     let mut lost = 0;
-    let walked = tree.walk(None, None, &mut |step| {
-        let (path, node) = match step {
-            Step::Make { path, node, .. } | Step::Link { path, original: node, .. } => (path, node),
+    let walked = tree.walk_files(&mut |step| {
+        let (path, node, dag) = match step {
+            Step::Make { path, node, dag, .. } | Step::Link { path, original: node, dag, .. } => {
+                (path, node, dag)
+            }
             Step::Lost { path, reason } => {
                 let path = Some(printable_path(&path.to_bytes())).filter(|path| !path.is_empty());
                 let path = path.as_deref().unwrap_or(".");
@@ -160,7 +162,7 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
         let path = printable_path(&tree.file_path(&path, node.kind));
         let link = node.content.map(|content| content.link);
         let row = PathRow {
-            cid: link.map(|link| link.cid.to_string()),
+            cid: dag.or(link.map(|link| link.cid)).map(|id| id.to_string()),
             kind: node.kind.as_str(),
             path,
             size: link.map_or(0, |link| link.size),

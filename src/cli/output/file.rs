@@ -1,6 +1,6 @@
 //! Opens the file that `-o` names, as `tar -f` does, for the daemon to write to.
 //!
-//! A regular file is written under another name and renamed, so a failure leaves no part of it.
+//! A regular file gets its name when it is complete, so a failure leaves no part of it.
 //! Anything else is written through: a pipe, a device, or standard output.
 
 use std::ffi::OsString;
@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::TempDir;
 
 use super::shown;
@@ -36,7 +37,9 @@ pub(in crate::cli) fn open_parent(path: &Path) -> io::Result<Directory> {
 pub(in crate::cli) fn private_temporary_directory(prefix: &str) -> Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     let created = builder.prefix(prefix).permissions(Permissions::from_mode(0o700)).tempdir();
-    created.map_err(|error| failed(error).with_hint("set TMPDIR to a directory with free space"))
+    created.map_err(|error| {
+        failed(error).with_hint("set TMPDIR to a writable directory with free space")
+    })
 }
 
 /// Returns whether a link or a pipe of this owner may decide where the user's data goes.
@@ -169,16 +172,27 @@ fn replace<T>(
 
     // The data may be private. A leftover file would keep its old mode.
     if_exists(fs::remove_file(&temporary)).map_err(cannot_write)?;
-    let out = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
+    let mut options = File::options();
+    options.write(true).mode(0o600);
+    // A file without a name is in no tree that is being exported, and does not outlive a signal.
+    let unnamed = options.clone().custom_flags(libc::O_TMPFILE).open(directory.itself()).ok();
+    let is_unnamed = unnamed.is_some();
+    let out = unnamed.map_or_else(|| options.create_new(true).open(&temporary), Ok);
     let out = out.map_err(cannot_write)?;
+
     let written = write(out.as_raw_fd()).and_then(|summary| {
+        if is_unnamed {
+            let linked =
+                linkat(CWD, descriptor_path(&out), CWD, &temporary, AtFlags::SYMLINK_FOLLOW);
+            linked.map_err(|error| cannot_write(error.into()))?;
+        }
         out.sync_all()
             .and_then(|()| fs::rename(&temporary, target))
             .map_err(|e| failure(path, e))?;
         Ok(summary)
     });
     if written.is_err() {
-        fs::remove_file(&temporary).map_err(cannot_write)?;
+        if_exists(fs::remove_file(&temporary)).map_err(cannot_write)?;
         return written;
     }
 

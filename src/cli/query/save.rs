@@ -7,7 +7,7 @@ use crate::cli::output::{Output, shown};
 use crate::metadata::tabular::TableFormat;
 use crate::protocol::operations::status::sql::SavedTable;
 use crate::types::counted;
-use crate::types::error::Result;
+use crate::types::error::{Result, usage};
 use crate::types::input::time::exact_local_time;
 
 pub(super) struct TableFile {
@@ -17,6 +17,12 @@ pub(super) struct TableFile {
 
 impl TableFile {
     pub fn open(path: &Path) -> Result<Self> {
+        let inner_extension = path.file_stem().map(Path::new).and_then(Path::extension);
+        let is_parquet = path.extension().is_some_and(|end| end.eq_ignore_ascii_case("parquet"));
+        if inner_extension.is_some_and(|end| end.eq_ignore_ascii_case("csv")) && !is_parquet {
+            let problem = format!("{} would get Parquet, not compressed CSV", shown(path));
+            return Err(usage(problem).with_hint("pipe the output of `-o -` into a compressor"));
+        }
         Ok(Self { path: path.to_owned(), file: OutputFile::open(path)? })
     }
 

@@ -38,7 +38,8 @@ pub struct ContentCommit {
     pub enqueue: bool,
     /// New size of the file.
     pub size: u64,
-    /// New modification time. Also becomes the ctime if it is later than the current one.
+    /// New modification time. If it differs from the stored one, it also becomes the ctime, unless
+    /// that is later.
     pub mtime: Timestamp,
 }
 
@@ -51,7 +52,7 @@ impl ContentCommit {
             size: self.size,
             holes: self.record.holes,
             mtime: self.mtime,
-            ctime: before.ctime.max(self.mtime),
+            ctime: before.ctime_with(self.mtime),
             version: before.version + 1,
             ..before.clone()
         }
@@ -299,7 +300,7 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
     }
     let mut inode = commit.applied_to(&before);
     if let Some(root) = before.content.as_ref().filter(|_| changed)
-        && release_content(tx, root, before.ctime.max(commit.mtime).seconds)?
+        && release_content(tx, root, inode.ctime.seconds)?
     {
         keep_displaced(tx, commit.ino, root, commit.ino, &before)?;
         inode.former = Some(*root);

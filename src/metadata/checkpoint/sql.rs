@@ -28,7 +28,7 @@ use super::tables::{Cell, Kind, Table, each_row};
 use crate::metadata::error::MetadataError;
 use crate::metadata::open::Namespace;
 use crate::metadata::records::CopyRecord;
-use crate::metadata::tabular::name_text;
+use crate::metadata::tabular::value_text;
 
 /// Maximum length of a query, in bytes.
 pub const QUESTION_BYTES: i32 = 64 << 10;
@@ -353,7 +353,7 @@ fn value(cell: ValueRef<'_>) -> Value {
         ValueRef::Null => Value::Null,
         ValueRef::Integer(n) => n.into(),
         ValueRef::Real(n) => n.into(),
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => name_text(bytes).into(),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => value_text(bytes).into(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, BufWriter, Write};
 
 use jiff::civil::DateTime;
 
-use super::{ColumnType, Field, TableWriter, name_text};
+use super::{ColumnType, Field, TableWriter, value_text};
 
 /// What a spreadsheet takes for the start of a formula, also in its full-width forms.
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
@@ -46,7 +46,7 @@ impl<W: Write> CsvWriter<W> {
             Field::Integer(number) => write!(self.0, "{number}"),
             Field::Real(number) => write!(self.0, "{number:?}"),
             Field::Text(text) => self.write_text(text),
-            Field::Bytes(bytes) => self.write_text(&name_text(bytes)),
+            Field::Bytes(bytes) => self.write_text(&value_text(bytes)),
             Field::Time(microseconds) => {
                 let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
                 let time = epoch.checked_add(jiff::SignedDuration::from_micros(*microseconds));

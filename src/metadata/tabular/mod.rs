@@ -57,8 +57,19 @@ impl Field<'_> {
     }
 }
 
-/// Returns a name as every table spells it: itself if it is UTF-8, and else with backslash escapes.
+/// Returns a name as every table spells it. It gets backslash escapes if it is not UTF-8, or could be
+/// taken for the escaped form of such a name, so no two names have one spelling.
 pub(crate) fn name_text(bytes: &[u8]) -> Cow<'_, str> {
+    let is_escape = |part: &[u8]| matches!(part, [b'\\', b'x', b'8' | b'9' | b'a'..=b'f']);
+    if bytes.windows(3).any(is_escape) {
+        bytes.escape_ascii().to_string().into()
+    } else {
+        value_text(bytes)
+    }
+}
+
+/// Returns the bytes themselves if they are UTF-8, and else with backslash escapes.
+pub(crate) fn value_text(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::from)
 }
 

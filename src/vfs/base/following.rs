@@ -114,8 +114,10 @@ impl FollowedTree {
     /// Adds the changes that are only in the journal to a record.
     pub fn apply_patches(&self, ino: Ino, record: &mut InodeRecord) {
         if let Some(file) = self.patched(ino).filter(|file| !file.is_sealed) {
-            (record.size, record.mtime) = (file.chain.size, file.chain.mtime);
-            (record.ctime, record.holes) = (record.ctime.max(record.mtime), 0);
+            record.ctime = record.ctime_with(file.chain.mtime);
+            record.mtime = file.chain.mtime;
+            record.size = file.chain.size;
+            record.holes = 0;
         }
     }
 

@@ -280,3 +280,95 @@ fn export_reports_the_corrupt_copy_that_it_meets() {
         volume.cairn(&["inventory", "-o", "-"]).ok().stdout.contains("b:corrupt")
     });
 }
+
+#[test]
+fn salvage_names_the_damage_also_without_copies() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2,max=2,on_degraded=fail");
+    let mount = volume.mount();
+    let mut car = export_set(&world, &mount);
+    let at = position_of(&car, 2);
+    car[at] ^= 1;
+    fs::write(world.path("bad.car"), car).unwrap();
+
+    volume.cairn(&["config", "set", "replication.level_deadline_s=1"]).ok();
+    fs::rename(world.path("b"), world.path("b.gone")).unwrap();
+    let salvaged = world.cairn(&["import", "bad.car", "mnt/bad", "--salvage"]);
+    salvaged.fails(6, &["a/f2", "lack the copies"]);
+}
+
+#[test]
+fn dag_without_files_is_extracted_as_it_is_imported() {
+    let world = World::mountable();
+    let volume = world.volume(&[], POLICY);
+    let mount = volume.mount();
+    let kubo = super::kubo_interop::Kubo::new(&world);
+    let put = |text: &str| {
+        fs::write(world.path("node.json"), text).unwrap();
+        super::kubo_interop::first_word(kubo.run(&["dag", "put", &world.text("node.json")]))
+    };
+    let root = put(&format!(r#"{{"next": {{"/": "{}"}}}}"#, put(r#"{"a": 1}"#)));
+    fs::create_dir(mount.path("set")).unwrap();
+    world.cairn_ok(&["import", &kubo.export(&root, "dag.car"), "mnt/set/dag"]);
+    fs::hard_link(mount.path("set/dag"), mount.path("set/twin")).unwrap();
+    let expected = fs::read(mount.path("set/dag")).unwrap();
+
+    world.cairn_ok(&["export", "mnt/set", "--metadata", "-o", "set.car"]);
+    assert!(world.cairn_ok(&["--json", "car", "ls", "--paths", "set.car"]).contains(&root));
+    world.cairn_ok(&["car", "extract", "set.car", "--to", "all"]);
+    world.cairn_ok(&["car", "extract", "set.car", "--to", "one", "twin"]);
+    world.cairn_ok(&["car", "extract", "dag.car", "--to", "bare"]);
+    for path in ["all/dag", "all/twin", "one/twin", &format!("bare/{root}")] {
+        assert_eq!(fs::read(world.path(path)).unwrap(), expected, "{path}");
+    }
+}
+
+#[test]
+fn missing_piece_repeats_no_file() {
+    let world = World::mountable();
+    let volume = world.volume(&[], POLICY);
+    let mount = volume.mount();
+    for n in 0..FILES {
+        let path = mount.path("set").join(name_of(n));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, Random::new(n as u64 + 1).bytes(900_000)).unwrap();
+    }
+    world.cairn_ok(&["export", "mnt/set", "--pieces", "pieces", "--piece-size", "4MiB"]);
+    let names = fs::read_dir(world.path("pieces")).unwrap().map(|entry| entry.unwrap().path());
+    let pieces: Vec<_> = names.filter(|path| path.extension().unwrap() == "car").collect();
+    assert!(pieces.len() > 2);
+
+    for (n, piece) in pieces.iter().enumerate() {
+        fs::rename(piece, world.path("aside")).unwrap();
+        let to = format!("out-{n}");
+        world.cairn(&["car", "extract", "pieces", "--to", &to]).fails(6, &["damage"]);
+        fs::rename(world.path("aside"), piece).unwrap();
+
+        let tree = snapshot(&world.path(&to));
+        let files = tree.values().filter(|entry| entry.kind == "file");
+        let mut contents: Vec<_> = files.map(|entry| &entry.content).collect();
+        let count = contents.len();
+        contents.sort();
+        contents.dedup();
+        assert!(
+            (FILES / 2..FILES).contains(&count) && contents.len() == count,
+            "{:?}",
+            tree.keys()
+        );
+    }
+}
+
+#[test]
+fn output_is_no_part_of_the_tree_that_it_describes() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2,max=2");
+    let mount = volume.mount();
+    export_set(&world, &mount);
+
+    world.cairn_ok(&["export", "mnt/set", "--metadata", "-o", "mnt/set/self.car"]);
+    let listing = |name| world.cairn_ok(&["car", "ls", "--paths", name]);
+    assert_eq!(listing("mnt/set/self.car"), listing("set.car"));
+
+    world.cairn_ok(&["inventory", "mnt/set", "-o", "mnt/set/files.csv"]);
+    assert!(!fs::read_to_string(mount.path("set/files.csv")).unwrap().contains("files.csv"));
+}

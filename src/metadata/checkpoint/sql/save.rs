@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LoadedQuery, SqlError};
 use crate::metadata::error::MetadataError;
-use crate::metadata::tabular::{ColumnType, Field, TableFormat, name_text};
+use crate::metadata::tabular::{ColumnType, Field, TableFormat, value_text};
 
 /// A query can produce rows without end, and the spool is on the volume's disk.
 const MAX_SPOOLED_BYTES: u64 = 4 << 30;
@@ -61,7 +61,7 @@ impl<'v> Spooled<'v> {
             (Self::Real(number), ColumnType::Real) => Field::Real(*number),
             (Self::Real(number), _) => Field::Text(number.to_string().into()),
             (Self::Bytes(bytes), ColumnType::Bytes) => Field::Bytes(bytes),
-            (Self::Text(bytes) | Self::Bytes(bytes), _) => Field::Text(name_text(bytes)),
+            (Self::Text(bytes) | Self::Bytes(bytes), _) => Field::Text(value_text(bytes)),
         }
     }
 }
