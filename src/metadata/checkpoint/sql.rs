@@ -82,6 +82,8 @@ const DERIVED: [Derived; 2] = [
 
 /// The columns by which the tables are joined.
 const KEYS: [&str; 4] = ["ino", "parent", "cid", "content"];
+/// Those of them that the derived tables are built with.
+const DERIVED_KEYS: [(Table, &str); 2] = [(Table::Dentries, "parent"), (Table::Inodes, "ino")];
 /// The position of `state` in a row of `copies`.
 const STATE_COLUMN: usize = 2;
 
@@ -331,7 +333,11 @@ fn create_index(database: &Connection, table: &str, column: &str) -> Result<(), 
 fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result<(), SqlError> {
     for table in TABLES {
         let names = wanted.get(table.name()).into_iter().flatten().map(|at| table.columns()[*at].0);
-        for column in names.filter(|name| KEYS.contains(name)) {
+        let is_named = mentions(query, table.name());
+        let is_joined = |column: &&str| {
+            (is_named && KEYS.contains(column)) || DERIVED_KEYS.contains(&(table, *column))
+        };
+        for column in names.filter(is_joined) {
             create_index(database, table.name(), column)?;
         }
     }
