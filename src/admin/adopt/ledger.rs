@@ -75,7 +75,8 @@ pub(super) struct Link {
     pub parent: Ino,
     pub name: OsString,
     pub copy_name: OsString,
-    /// The number of the source inode, where it is needed.
+    /// For a file that leaves the volume, its inode. For one that enters, a number that its hard
+    /// links share, if it has any.
     pub inode: Option<u64>,
     bytes: u64,
 }
@@ -88,6 +89,11 @@ impl Link {
     /// Returns its name in the work directory.
     pub fn work_name(&self) -> String {
         self.id.to_string()
+    }
+
+    /// Returns its name in its own directory, while it is set aside there.
+    pub fn hidden_name(&self) -> String {
+        format!(".cairn-moving-{}", self.id)
     }
 }
 

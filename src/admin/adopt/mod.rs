@@ -5,6 +5,7 @@
 //! directory records each step, so the same command resumes after a crash. Where the ledger cannot
 //! tell which of two versions of a name is wanted, both are kept.
 
+mod aside;
 mod attributes;
 mod contents;
 pub(crate) mod folder;

@@ -1,29 +1,27 @@
 //! Removes the originals whose copies are protected. No other code deletes a user's file.
 //!
-//! An original is first moved into the work directory, where no program looks for it. It is unlinked
-//! only if it then has no writer, and equals the volume's copy in every byte and attribute.
-//! Otherwise it is put back, and the next pass copies it again.
+//! An original is first set aside. Each of its names is unlinked only if it then has no writer, and
+//! equals the volume's copy in every byte and attribute. Otherwise it is put back, and the next pass
+//! copies it again.
 
-use std::collections::{BTreeSet, HashSet};
-use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
 
+use super::aside::Aside;
 use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
-use super::contents::{VolumeFile, map_files};
-use super::folder::{Folder, WORK_DIRECTORY, if_present, open_for_reading, receive};
+use super::contents::map_files;
+use super::folder::{Folder, if_present, receive};
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::report::cannot;
 use super::survey::stays;
 use crate::metadata::{DentryRecord, MetadataError};
-use crate::runtime::{Directory, UseKind, failpoint, has_writer, rename_new, uses_below};
+use crate::runtime::{Directory, failpoint};
 use crate::types::error::{Result, failed};
-use crate::types::{FileKind, Ino, Name, Suggestion};
-use crate::vfs::Vfs;
+use crate::types::{Ino, Name, Suggestion};
 use crate::volume::Volume;
 
 pub(super) fn volume_name(name: &OsStr) -> io::Result<Name> {
@@ -37,57 +35,12 @@ pub(super) fn find(volume: &Volume, parent: Ino, name: &OsStr) -> io::Result<Opt
     }
 }
 
-/// An item whose remaining names are in the work directory.
+/// An item whose remaining names are set aside.
 struct SetAside<'i> {
     item: &'i Item,
     moved: Vec<&'i Link>,
     missing: Vec<&'i Link>,
     copy: Option<Ino>,
-}
-
-/// Compares the files in the work directory with their copies.
-struct Comparison<'c> {
-    vfs: &'c Arc<Vfs>,
-    folder: &'c Folder,
-    work: &'c Directory,
-    /// The names that `/proc` shows as open for writing, for files that cannot have a lease.
-    written: OnceLock<HashSet<OsString>>,
-}
-
-impl Comparison<'_> {
-    fn is_written(&self, file: &File, aside: &SetAside<'_>) -> io::Result<bool> {
-        let scan = || {
-            let uses = uses_below(&self.folder.path.join(WORK_DIRECTORY)).into_iter();
-            let writers = uses.filter(|one| one.kind == UseKind::Writing);
-            writers.filter_map(|one| Some(one.path.file_name()?.to_owned())).collect()
-        };
-        let is_listed =
-            |link: &&Link| self.written.get_or_init(scan).contains(OsStr::new(&link.work_name()));
-        Ok(has_writer(file)?.unwrap_or_else(|| aside.moved.iter().any(is_listed)))
-    }
-
-    fn is_unchanged(&self, aside: &SetAside<'_>) -> io::Result<bool> {
-        let Some((first, copy)) = aside.moved.first().zip(aside.copy) else { return Ok(false) };
-        let path = self.work.entry(first.work_name());
-        let original = fs::symlink_metadata(&path)?;
-        for link in &aside.moved[1..] {
-            if fs::symlink_metadata(self.work.entry(link.work_name()))?.ino() != original.ino() {
-                return Ok(false);
-            }
-        }
-        let expected = Attributes::of_inode(self.vfs, copy).map_err(io::Error::other)?;
-        if original.is_file() && expected.kind == FileKind::File {
-            let file = open_for_reading(&path)?;
-            // An open that began before the move can end during the comparison.
-            if self.is_written(&file, aside)?
-                || !VolumeFile::open(self.vfs, copy)?.equals(&file)?
-                || self.is_written(&file, aside)?
-            {
-                return Ok(false);
-            }
-        }
-        Ok(expected.matches(Attributes::of_plain(&path)?))
-    }
 }
 
 pub(super) struct Originals<'o> {
@@ -208,39 +161,29 @@ impl Originals<'_> {
         self.folder.work_directory(&resume).map_err(cannot("write to", &self.folder.path))
     }
 
-    fn set_aside<'i>(&self, item: &'i Item, work: &Directory) -> Result<SetAside<'i>> {
+    fn set_aside<'i>(&self, item: &'i Item, aside: &Aside<'_>) -> Result<SetAside<'i>> {
         let copy = self.copy_of(item)?;
-        let mut aside = SetAside { item, moved: Vec::new(), missing: Vec::new(), copy };
+        let mut names = SetAside { item, moved: Vec::new(), missing: Vec::new(), copy };
         for link in &item.links {
-            let found = self.folder.directory(&link.directory).and_then(|directory| {
-                set_flags(&directory.entry(&link.name), 0).map(|()| directory)
-            });
-            let Some(directory) = self.at("move", link, if_present(found))? else {
-                aside.missing.push(link);
-                continue;
-            };
-            let moved = rename_new(&directory.entry(&link.name), &work.entry(link.work_name()));
-            match self.at("move", link, if_present(moved))? {
-                Some(()) => aside.moved.push(link),
-                None => aside.missing.push(link),
+            if self.at("move", link, aside.take(link))? {
+                names.moved.push(link);
+                failpoint::reach("adopt.set_aside");
+            } else {
+                names.missing.push(link);
             }
-            failpoint::reach("adopt.set_aside");
         }
-        Ok(aside)
+        Ok(names)
     }
 
-    /// Returns the names of an item that are in the work directory to their directories.
-    fn put_back(&self, item: &Item, work: &Directory) -> Result<()> {
+    /// Gives the names of an item that are set aside back to their directories.
+    fn put_back(&self, item: &Item, aside: &Aside<'_>) -> Result<()> {
         let mut returned = None;
         for link in &item.links {
-            let from = work.entry(link.work_name());
-            if self.at("put back", link, if_present(from.symlink_metadata()))?.is_none() {
-                continue;
-            }
+            let Some(from) = self.at("put back", link, aside.find(link))? else { continue };
             let mut ancestors = link.directory.ancestors().map(|path| self.folder.directory(path));
             let nearest = ancestors.find_map(|directory| if_present(directory).transpose());
             let moved = nearest.unwrap_or(Err(ErrorKind::NotFound.into())).and_then(|directory| {
-                receive(&directory, &from, &link.name, 0).map(|name| (directory, name))
+                receive(&directory, &from.path, &link.name, 0).map(|name| (directory, name))
             });
             returned = Some(self.at("put back", link, moved)?);
         }
@@ -252,38 +195,45 @@ impl Originals<'_> {
         self.at("restore the flags of", item.first(), restored).map(drop)
     }
 
-    /// Empties the work directory after an interruption or an error.
+    /// Returns every original that is set aside, after an interruption or an error.
     pub fn put_all_back(&self) -> Result<()> {
         let work = self.folder.existing_work_directory();
         let Some(work) = work.map_err(cannot("read", &self.folder.path))? else { return Ok(()) };
+        let aside = Aside::new(self.folder, work);
         self.ledger.each_batch(State::Removing, |items| {
-            items.iter().try_for_each(|item| self.put_back(item, &work))
+            items.iter().try_for_each(|item| self.put_back(item, &aside))
         })
     }
 
     /// Removes the unchanged originals of `items`, which were in `state`, and forgets all of them.
     pub fn remove(&self, items: &[Item], state: State) -> Result<()> {
-        let work = self.begin_removal(items)?;
-        let aside = items.iter().map(|item| self.set_aside(item, &work));
-        let aside: Vec<SetAside<'_>> = aside.collect::<Result<_, _>>()?;
-        let comparison = Comparison {
-            vfs: &self.volume.vfs,
-            folder: self.folder,
-            work: &work,
-            written: OnceLock::new(),
-        };
-        let verdicts = map_files(&aside, |one| comparison.is_unchanged(one));
-        for (one, is_unchanged) in aside.iter().zip(verdicts) {
-            if self.at("compare", one.item.first(), is_unchanged)? {
-                for link in &one.moved {
-                    self.at("remove", link, fs::remove_file(work.entry(link.work_name())))?;
+        let aside = Aside::new(self.folder, self.begin_removal(items)?);
+        let batch = items.iter().map(|item| self.set_aside(item, &aside));
+        let batch: Vec<SetAside<'_>> = batch.collect::<Result<_, _>>()?;
+        let vfs = &self.volume.vfs;
+        let verdicts = map_files(&batch, |one| match one.copy {
+            Some(copy) => aside.compare(vfs, &one.moved, copy),
+            None => Ok(vec![false; one.moved.len()]),
+        });
+
+        for (one, verdicts) in batch.iter().zip(verdicts) {
+            let verdicts = self.at("compare", one.item.first(), verdicts)?;
+            debug_assert_eq!(verdicts.len(), one.moved.len(), "each name has its own verdict");
+            let mut changed = Vec::new();
+            for (link, is_unchanged) in one.moved.iter().zip(verdicts) {
+                if is_unchanged {
+                    self.at("remove", link, aside.remove(link))?;
                     failpoint::reach("adopt.unlinked");
+                } else {
+                    changed.push(*link);
                 }
-            } else {
-                self.put_back(one.item, &work)?;
-                if state != State::Removing {
-                    one.moved.iter().try_for_each(|link| self.discard_copy(link))?;
-                }
+            }
+
+            if !changed.is_empty() {
+                self.put_back(one.item, &aside)?;
+            }
+            if state != State::Removing {
+                changed.iter().try_for_each(|link| self.discard_copy(link))?;
             }
             // Another program has deleted or renamed these.
             if state == State::Copied {

@@ -98,6 +98,14 @@ pub(super) fn stays(folder: &Path, name: &OsStr) -> bool {
     name == WORK_DIRECTORY || name == "lost+found" && device(folder) != device(&folder.join(".."))
 }
 
+/// Returns a number that the hard links of a file share. A union of several disks can give different
+/// files one inode number, so that alone does not identify a file.
+fn link_group(file: &Metadata) -> u64 {
+    let times = [file.mtime(), file.mtime_nsec()].map(i64::cast_unsigned);
+    let facts = [file.dev(), file.ino(), file.size(), times[0], times[1]];
+    xxhash_rust::xxh3::xxh3_64(facts.map(u64::to_le_bytes).as_flattened())
+}
+
 struct Walk<'w> {
     folder: &'w Folder,
     ledger: &'w Ledger,
@@ -197,7 +205,7 @@ impl Walk<'_> {
 
     fn add(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<()> {
         let Entry { metadata, bytes } = entry;
-        let inode = (metadata.nlink() > 1).then(|| metadata.ino());
+        let inode = (metadata.nlink() > 1).then(|| link_group(metadata));
         self.ledger.add_link(directory, name, inode, *bytes)?;
         let seen = inode.map_or(Ok(1), |inode| self.ledger.link_count(inode))?;
         let survey = &mut self.survey;

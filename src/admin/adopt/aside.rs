@@ -1,0 +1,111 @@
+//! Sets an original aside, where no program looks for it, and compares it with its copy there.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use super::attributes::{Attributes, set_flags};
+use super::contents::VolumeFile;
+use super::folder::{Folder, if_present, open_for_reading};
+use super::ledger::Link;
+use crate::runtime::{Directory, UseKind, has_writer, rename_new, uses_below};
+use crate::types::{FileKind, Ino};
+use crate::vfs::Vfs;
+
+/// The path of an original that is set aside. It is valid while this value exists.
+pub(super) struct AsidePath {
+    _directory: Option<Directory>,
+    pub path: PathBuf,
+}
+
+/// The places where originals are set aside: the work directory, or else their own directories.
+pub(super) struct Aside<'a> {
+    folder: &'a Folder,
+    work: Directory,
+    /// The names that `/proc` shows as open for writing, for files that cannot have a lease.
+    written: OnceLock<HashSet<OsString>>,
+}
+
+impl<'a> Aside<'a> {
+    pub fn new(folder: &'a Folder, work: Directory) -> Self {
+        Self { folder, work, written: OnceLock::new() }
+    }
+
+    /// Sets an original aside. Returns false if it is gone.
+    pub fn take(&self, link: &Link) -> io::Result<bool> {
+        let moved = self.folder.directory(&link.directory).and_then(|directory| {
+            let original = directory.entry(&link.name);
+            set_flags(&original, 0)?;
+            match rename_new(&original, &self.work.entry(link.work_name())) {
+                // The directories are on different disks of a union, or have different quotas.
+                Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+                    rename_new(&original, &directory.entry(link.hidden_name()))
+                }
+                result => result,
+            }
+        });
+        Ok(if_present(moved)?.is_some())
+    }
+
+    /// Returns where an original is, if it is set aside.
+    pub fn find(&self, link: &Link) -> io::Result<Option<AsidePath>> {
+        let path = self.work.entry(link.work_name());
+        if if_present(path.symlink_metadata())?.is_some() {
+            return Ok(Some(AsidePath { _directory: None, path }));
+        }
+
+        if_present(self.folder.directory(&link.directory).and_then(|directory| {
+            let path = directory.entry(link.hidden_name());
+            path.symlink_metadata()?;
+            Ok(AsidePath { _directory: Some(directory), path })
+        }))
+    }
+
+    pub fn remove(&self, link: &Link) -> io::Result<()> {
+        fs::remove_file(&self.find(link)?.ok_or(ErrorKind::NotFound)?.path)
+    }
+
+    /// Returns for each of `links` whether it equals the inode `copy`. Each is read through its own
+    /// name, because inode numbers do not prove that two names are one file.
+    pub fn compare(&self, vfs: &Arc<Vfs>, links: &[&Link], copy: Ino) -> io::Result<Vec<bool>> {
+        let expected = Attributes::of_inode(vfs, copy).map_err(io::Error::other)?;
+        let mut first_inode = None;
+        let mut verdicts = Vec::with_capacity(links.len());
+
+        for link in links {
+            let Some(aside) = self.find(link)? else {
+                verdicts.push(false);
+                continue;
+            };
+            let original = fs::symlink_metadata(&aside.path)?;
+            // A name that has become a file of its own must not stay a link in the volume.
+            let mut is_equal = *first_inode.get_or_insert(original.ino()) == original.ino();
+            if is_equal && original.is_file() && expected.kind == FileKind::File {
+                let file = open_for_reading(&aside.path)?;
+                // An open that began before the move can end during the comparison.
+                is_equal = !self.is_written(&file, links)?
+                    && VolumeFile::open(vfs, copy)?.equals(&file)?
+                    && !self.is_written(&file, links)?;
+            }
+            verdicts.push(is_equal && expected.matches(Attributes::of_plain(&aside.path)?));
+        }
+        Ok(verdicts)
+    }
+
+    /// Returns whether a program can write to `file`, through any of its `links`.
+    fn is_written(&self, file: &File, links: &[&Link]) -> io::Result<bool> {
+        let scan = || {
+            let uses = uses_below(&self.folder.path).into_iter();
+            let writers = uses.filter(|one| one.kind == UseKind::Writing);
+            writers.filter_map(|one| Some(one.path.file_name()?.to_owned())).collect()
+        };
+        let is_listed =
+            |name: String| self.written.get_or_init(scan).contains(&OsString::from(name));
+        let mut names = links.iter().flat_map(|link| [link.work_name(), link.hidden_name()]);
+        Ok(has_writer(file)?.unwrap_or_else(|| names.any(is_listed)))
+    }
+}
