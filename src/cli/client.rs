@@ -11,6 +11,7 @@
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -22,7 +23,7 @@ use super::owner::links::refuse_planted_links;
 use crate::daemon::offline;
 use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
-use crate::protocol::socket::send;
+use crate::protocol::socket::{send, send_within};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{Suggestion, printable};
 use crate::volume::identity::{Identity, Lock, default_volume};
@@ -167,12 +168,25 @@ fn missing_identity(dir: &Path) -> Option<Error> {
     if Identity::exists(dir) { None } else { Identity::load(dir).err().map(Error::from) }
 }
 
+const MONITORING_PATIENCE: Duration = Duration::from_secs(12);
+
 /// The volume that receives a command.
 pub(super) struct Target {
     volume: PathBuf,
+    /// How long a request waits for a daemon that is hung.
+    patience: Duration,
 }
 
 impl Target {
+    fn new(volume: PathBuf) -> Self {
+        Self { volume, patience: Duration::MAX }
+    }
+
+    /// Makes requests fail soon if the daemon is hung, as a check of the volume's health must.
+    pub fn for_monitoring(self) -> Self {
+        Self { patience: MONITORING_PATIENCE, ..self }
+    }
+
     /// Returns the volume that contains `path`, and the path relative to the volume root. A volume
     /// directory stands for the root. Commands use [`Target::of_path_in`], which honours `--volume`.
     pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>)> {
@@ -225,7 +239,7 @@ impl Target {
     /// Like [`mount_containing`], and selects that volume.
     pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>> {
         let Some((dir, inner)) = mount_containing(path)? else { return Ok(None) };
-        Ok(Some((Self { volume: enter_volume(&dir)? }, inner)))
+        Ok(Some((Self::new(enter_volume(&dir)?), inner)))
     }
 
     /// Selects the volume that `--volume` names, or the implied one for `None`.
@@ -271,7 +285,7 @@ impl Target {
         }
         let volume = enter_volume(&volume)?;
         Identity::load(&volume)?;
-        Ok(Self { volume })
+        Ok(Self::new(volume))
     }
 
     /// Selects the volume of a command that names none.
@@ -310,6 +324,14 @@ impl Target {
         mount.map(|mount| mount.mountpoint)
     }
 
+    /// Returns where the volume is still mounted, if the daemon of that mount has exited.
+    pub fn dead_mount(&self) -> Option<PathBuf> {
+        // A daemon has the lock from before its mount until after its unmount, and either may happen
+        // meanwhile.
+        let is_unlocked = || !Lock::is_held(&self.volume);
+        is_unlocked().then(|| self.mountpoint()).flatten().filter(|_| is_unlocked())
+    }
+
     fn mounted_path_exists(&self, inner: &Path) -> bool {
         self.mountpoint().is_some_and(|root| root.join(inner).symlink_metadata().is_ok())
     }
@@ -345,7 +367,9 @@ impl Target {
         let message = Message::new(request)?;
         let mut bar = output.progress();
         let mut progress = |report| bar.show(&report);
-        if let Some(response) = send(&self.volume, &message, &mut progress, &mut |_| true) {
+        let response =
+            send_within(&self.volume, &message, self.patience, &mut progress, &mut |_| true);
+        if let Some(response) = response {
             bar.clear();
             return decode(response?);
         }

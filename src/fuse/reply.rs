@@ -139,12 +139,21 @@ pub(super) fn send_created(reply: ReplyCreate, created: (Entry, Opened)) {
     );
 }
 
+/// Every count fits in 32 bits, because `statvfs` otherwise fails in programs without large-file
+/// support. Above 16 TiB, the unit grows for that.
 pub(super) fn send_statfs(reply: ReplyStatfs, stat: StatFs) {
-    const BLOCK: u32 = 4096;
-    let [capacity, free, available] =
-        [stat.capacity, stat.free, stat.available].map(|bytes| bytes / u64::from(BLOCK));
-    let inodes = stat.inodes + stat.free_inodes;
-    reply.statfs(capacity, free, available, inodes, stat.free_inodes, BLOCK, 255, BLOCK);
+    const MAX_COUNT: u64 = u32::MAX as u64;
+    const UNITS: std::ops::RangeInclusive<u64> = 4096..=1 << 30;
+
+    let sizes = [stat.capacity, stat.free, stat.available];
+    let largest = sizes.into_iter().max().unwrap_or(0);
+    let unit = largest.div_ceil(MAX_COUNT).next_power_of_two().clamp(*UNITS.start(), *UNITS.end());
+    let [capacity, free, available] = sizes.map(|bytes| (bytes / unit).min(MAX_COUNT));
+
+    let used_inodes = stat.inodes.min(MAX_COUNT - 1);
+    let free_inodes = stat.free_inodes.min(MAX_COUNT - used_inodes);
+    let inodes = used_inodes + free_inodes;
+    reply.statfs(capacity, free, available, inodes, free_inodes, unit as u32, 255, unit as u32);
 }
 
 pub(super) fn send_entry(reply: ReplyEntry, entry: Entry) {

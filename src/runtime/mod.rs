@@ -42,6 +42,7 @@ pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub(crate) use self::os::direct_io::write_direct;
 pub(crate) use self::os::directory::{Directory, descriptor_path, is_replaceable, open_entry};
 pub use self::os::disk_space::Room;
+pub(crate) use self::os::disk_space::free_inodes;
 pub(crate) use self::os::encryption::{encryption_of, has_fscrypt};
 pub(crate) use self::os::heap::trim_heap;
 pub(crate) use self::os::lease::has_writer;

@@ -64,3 +64,12 @@ fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
     fs::rename(&first, &second).map_err(of("replacing files by rename"))?;
     dir.sync_all().map_err(of("fsync of directories"))
 }
+
+/// With fewer free inodes, a large write or a checkpoint can fail.
+const LEAST_FREE_INODES: u64 = 32;
+
+/// Describes the shortage, if the disk of a volume has run out of inodes.
+pub(crate) fn inode_shortage(dir: &Path) -> Option<String> {
+    let free = crate::runtime::free_inodes(dir).filter(|free| *free < LEAST_FREE_INODES)?;
+    Some(format!("the volume's disk has too few free inodes ({free}), so writes can fail"))
+}

@@ -29,6 +29,7 @@ use crate::replication::{AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALA
 use crate::types::error::Result;
 use crate::types::input::time::rfc3339_rounded_up;
 use crate::types::{BackendId, name_volume, named_path};
+use crate::volume::folder_check::inode_shortage;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::owner::replaceable_warning;
@@ -157,6 +158,16 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         Diagnosis::new(volume, &stats, &statuses)
             .mounted_at(mountpoint)
             .verdict(&safety, over_budget.as_deref());
+    if let Some(shortage) = inode_shortage(&volume.dir) {
+        let problem = as_sentence(&shortage);
+        if state == VolumeState::Ok {
+            state = VolumeState::Degraded;
+            summary = problem;
+        } else {
+            summary = format!("{problem} {summary}");
+        }
+        next_step = Some("Delete some files on that disk; `df -i` counts its inodes.".to_owned());
+    }
     // Files in the plain folder are not protected, and the usual remedies would be refused.
     for transition in [Transition::Adopting, Transition::Left] {
         match transition.folder(&volume.dir) {

@@ -46,7 +46,7 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     let from_environment = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
     let named = volume.clone().or(mountpoint.clone()).or(from_environment.map(PathBuf::from));
     let mut checks = vec![host::fuse()];
-    let target = Target::of_volume_or_path(mountpoint, volume);
+    let target = Target::of_volume_or_path(mountpoint, volume).map(Target::for_monitoring);
     let last_written = target.as_ref().ok().and_then(|target| last_written(target.volume()));
     checks.push(host::clock(SystemClock.now(), last_written, host::is_clock_synchronised()));
     match (target, named) {

@@ -12,7 +12,7 @@ use crate::cli::client::{
 use crate::cli::output::{Output, shown};
 use crate::protocol::operations::daemon::{Unmount, Unmounted};
 use crate::protocol::request::{Message, decode};
-use crate::protocol::socket::send;
+use crate::protocol::socket::send_within;
 use crate::runtime::{Shutdown, uses_below};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::printable;
@@ -20,6 +20,8 @@ use crate::volume::identity::{Identity, Lock};
 
 /// How long an unmount waits for the daemon to exit.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
+/// How long it waits for a daemon that is hung.
+const HUNG_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The output of `cairn umount`.
 #[derive(Serialize)]
@@ -86,7 +88,8 @@ pub(crate) fn umount(
         timeout.map(|time| time.as_secs().saturating_add((time.subsec_nanos() > 0).into()));
     let mut bar = output.progress();
     let message = Message::new(&Unmount { force, timeout_s })?;
-    let response = send(&dir, &message, &mut |report| bar.show(&report), &mut |_| true);
+    let response =
+        send_within(&dir, &message, HUNG_DEADLINE, &mut |report| bar.show(&report), &mut |_| true);
     bar.clear();
     let outcome = if let Some(response) = response {
         UnmountOutcome::Unmounted(decode(response?)?)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::backend::table::{encryption_label, print_table};
 use crate::cli::client::Target;
-use crate::cli::output::{Output, line, or_dash};
+use crate::cli::output::{Output, line, or_dash, shown};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::operations::backup::BackupRecord;
@@ -37,8 +37,13 @@ pub(crate) fn status(
     verbose: bool,
     output: &Output,
 ) -> Result<()> {
-    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let status = target.call(&GetStatus {}, output)?;
+    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?.for_monitoring();
+    let dead_mount = target.dead_mount();
+    let mut status = target.call(&GetStatus {}, output)?;
+    if let Some(mountpoint) = dead_mount {
+        report_dead_mount(&mut status, &mountpoint, target.volume());
+    }
+
     if !output.printed_json(&status) {
         let wraps = std::io::stdout().is_terminal();
         Report { status: &status, dir: target.volume(), verbose, wraps }.print();
@@ -49,6 +54,21 @@ pub(crate) fn status(
     let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
     let stuck = conditions.any(|condition| condition.kind.needs_operator());
     Err(Error::new(if stuck { ErrorCode::Damaged } else { ErrorCode::Degraded }, status.summary))
+}
+
+/// Puts a mount without a daemon first in the verdict. The volume itself cannot know of it.
+fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path) {
+    let problem =
+        format!("The daemon of {} has exited, so no file opens there.", shown(mountpoint));
+    if status.state == VolumeState::Ok {
+        status.state = VolumeState::Degraded;
+        status.summary = problem;
+    } else {
+        status.summary = format!("{problem} {}", status.summary);
+    }
+
+    let mount = Suggestion::cairn("mount").path(mountpoint).on(volume);
+    status.next_step = Some(format!("Run {mount}; daemon.log in the volume may have the cause."));
 }
 
 /// The text form of a status: the verdict, what needs attention, counters, and backends.

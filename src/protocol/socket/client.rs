@@ -1,16 +1,24 @@
 //! The client side of the control socket.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
 use super::wire::{Envelope, Response, VERSION, short_path};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{Message, encode};
-use crate::types::error::{Failure, Result, failed};
+use crate::types::error::{Error, Failure, Result, failed};
+
+/// After this much silence, the client checks that the daemon still runs. It waits as long for that.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a connection may wait in a full queue, and a request in a full buffer.
+const SEND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Sends a command to the volume's daemon. Returns `None` if no daemon is running.
 ///
@@ -21,9 +29,9 @@ pub fn connect(
     command: &Command,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Option<Result<Value, Failure>> {
-    let stream = open(volume)?;
+    let connection = Connection::open(volume, Duration::MAX)?;
     let result =
-        encode(command).and_then(|request| exchange(&stream, request, progress, &mut |_| true));
+        encode(command).and_then(|request| connection.exchange(request, progress, &mut |_| true));
     Some(result.map_err(Failure::from))
 }
 
@@ -37,8 +45,9 @@ pub fn connect_stream(
     command: &Command,
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Option<Result<Value, Failure>> {
-    let stream = open(volume)?;
-    let result = encode(command).and_then(|request| exchange(&stream, request, &mut |_| {}, item));
+    let connection = Connection::open(volume, Duration::MAX)?;
+    let result =
+        encode(command).and_then(|request| connection.exchange(request, &mut |_| {}, item));
     Some(result.map_err(Failure::from))
 }
 
@@ -50,39 +59,116 @@ pub(crate) fn send(
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Option<Result<Value>> {
-    Some(exchange(&open(volume)?, message.to_wire(), progress, item))
+    send_within(volume, message, Duration::MAX, progress, item)
 }
 
-fn open(volume: &Path) -> Option<UnixStream> {
-    let (_dir, path) = short_path(volume).ok()?;
-    UnixStream::connect(path).ok()
-}
-
-fn exchange(
-    mut stream: &UnixStream,
-    request: Value,
+/// Like [`send`], and fails once the daemon has been hung for `patience`. A daemon that is only busy
+/// with the request is not hung, however long that takes.
+pub(crate) fn send_within(
+    volume: &Path,
+    message: &Message,
+    patience: Duration,
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
-) -> Result<Value> {
-    let broken = |error: std::io::Error| {
-        failed(format!("lost the connection to the daemon ({error}); see daemon.log in the volume"))
-    };
-    let mut line = serde_json::to_vec(&Envelope { version: VERSION, request }).map_err(failed)?;
-    line.push(b'\n');
-    stream.write_all(&line).map_err(broken)?;
-    for line in BufReader::new(stream).lines() {
-        let response: Response = serde_json::from_str(&line.map_err(broken)?)
-            .map_err(|e| failed(format!("cannot decode the daemon's response: {e}")))?;
-        match response {
-            Response::Progress(report) => progress(report),
-            Response::Item(value) => {
-                if !item(value) {
-                    return Ok(Value::Null);
+) -> Option<Result<Value>> {
+    Some(Connection::open(volume, patience)?.exchange(message.to_wire(), progress, item))
+}
+
+fn broken(error: std::io::Error) -> Error {
+    failed(format!("lost the connection to the daemon ({error}); see daemon.log in the volume"))
+}
+
+struct Connection<'c> {
+    volume: &'c Path,
+    stream: UnixStream,
+    patience: Duration,
+}
+
+impl<'c> Connection<'c> {
+    fn open(volume: &'c Path, patience: Duration) -> Option<Self> {
+        let (_dir, path) = short_path(volume).ok()?;
+        let flags = SocketFlags::CLOEXEC;
+        let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None);
+        let socket = socket.ok()?;
+
+        set_socket_timeout(&socket, Timeout::Send, Some(SEND_TIMEOUT)).ok()?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(PROBE_INTERVAL)).ok()?;
+        rustix::net::connect(&socket, &SocketAddrUnix::new(path).ok()?).ok()?;
+        Some(Self { volume, stream: socket.into(), patience })
+    }
+
+    fn exchange(
+        &self,
+        request: Value,
+        progress: &mut dyn FnMut(ProgressReport),
+        item: &mut dyn FnMut(Value) -> bool,
+    ) -> Result<Value> {
+        let mut line =
+            serde_json::to_vec(&Envelope { version: VERSION, request }).map_err(failed)?;
+        line.push(b'\n');
+        (&self.stream).write_all(&line).map_err(broken)?;
+
+        let mut reader = BufReader::new(&self.stream);
+        loop {
+            let response: Response =
+                serde_json::from_slice(&self.read_line(&mut reader, progress)?)
+                    .map_err(|e| failed(format!("cannot decode the daemon's response: {e}")))?;
+            match response {
+                Response::Progress(report) => progress(report),
+                Response::Item(value) => {
+                    if !item(value) {
+                        return Ok(Value::Null);
+                    }
                 }
+                Response::Ok(value) => return Ok(value),
+                Response::Error(failure) => return Err(failure),
             }
-            Response::Ok(value) => return Ok(value),
-            Response::Error(failure) => return Err(failure),
         }
     }
-    Err(broken(std::io::ErrorKind::UnexpectedEof.into()))
+
+    fn read_line(
+        &self,
+        reader: &mut impl BufRead,
+        progress: &mut dyn FnMut(ProgressReport),
+    ) -> Result<Vec<u8>> {
+        let mut line = Vec::new();
+        // The timeouts are added up, so a suspended machine does not count.
+        let mut hung_for = Duration::ZERO;
+        loop {
+            match reader.read_until(b'\n', &mut line) {
+                Ok(_) if line.is_empty() => return Err(broken(ErrorKind::UnexpectedEof.into())),
+                Ok(_) => return Ok(line),
+                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(broken(error)),
+                Err(_) if self.is_hung() => hung_for += 2 * PROBE_INTERVAL,
+                Err(_) => hung_for = Duration::ZERO,
+            }
+
+            if hung_for >= self.patience {
+                let seconds = hung_for.as_secs();
+                let problem = format!("{} has not responded for {seconds} s", self.daemon());
+                return Err(failed(problem).with_hint(
+                    "if it was stopped, continue it with `kill -CONT`; otherwise end it with \
+                     `kill -9`, and mount again",
+                ));
+            } else if !hung_for.is_zero() {
+                let what = format!("waiting: {} does not respond", self.daemon());
+                progress(ProgressReport { what, done: 0, total: None });
+            }
+        }
+    }
+
+    /// Sends an empty request, which a daemon of any release refuses at once.
+    fn is_hung(&self) -> bool {
+        // A daemon that is closing has removed its socket, and finishes the running commands.
+        let Some(mut probe) = Self::open(self.volume, self.patience) else { return false };
+        let answer = probe.stream.write_all(b"\n").and_then(|()| probe.stream.read(&mut [0]));
+        answer.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    }
+
+    fn daemon(&self) -> String {
+        match rustix::net::sockopt::socket_peercred(&self.stream) {
+            Ok(peer) => format!("the daemon (process {})", peer.pid.as_raw_nonzero()),
+            Err(_) => "the daemon".to_owned(),
+        }
+    }
 }

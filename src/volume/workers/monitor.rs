@@ -24,6 +24,7 @@ use crate::types::{BackendId, ByteSize, Cid, counted};
 use crate::volume::backend::disks::DiskWatcher;
 use crate::volume::backend::spending;
 use crate::volume::backend::spending::Spending;
+use crate::volume::folder_check::inode_shortage;
 use crate::volume::handle::Volume;
 use crate::volume::safety::Assessor;
 
@@ -303,7 +304,10 @@ impl Monitor {
                 space.available_bytes = space.available_bytes.map(|free| free.saturating_add(used));
             }
             let limits = (capacity.local_alarm_bytes.0, None);
-            let cause = capacity_condition(&space, used, limits, max_percent);
+            let cause = match inode_shortage(self.store.root()) {
+                Some(shortage) => AlarmCondition::Present(shortage),
+                None => capacity_condition(&space, used, limits, max_percent),
+            };
             self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
             if let Some(budget) = self.store.budget() {
                 let why = eviction::over_budget_reason(used, budget, &self.evictor.state());

@@ -1,6 +1,7 @@
 //! Mounting and unmounting, mount options, and the filesystems below a volume.
 
 mod adopt;
+mod health;
 mod lifecycle;
 mod limited_filesystems;
 mod mount_helper;

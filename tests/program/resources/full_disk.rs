@@ -16,6 +16,14 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub fn new(world: &World, name: &str, mib: u64) -> Self {
+        Self::format(world, name, mib, &[])
+    }
+
+    pub fn with_inodes(world: &World, name: &str, mib: u64, inodes: u32) -> Self {
+        Self::format(world, name, mib, &["-N", &inodes.to_string()])
+    }
+
+    fn format(world: &World, name: &str, mib: u64, options: &[&str]) -> Self {
         let (image, at) = (world.path(&format!("{name}.img")), world.make_dir(name));
         File::create(&image).unwrap().set_len(mib * MIB as u64).unwrap();
         let run = |program: &str, words: &[&str], paths: &[&Path]| {
@@ -26,7 +34,7 @@ impl Disk {
                 Err(error) => Err(format!("{program}: {error}")),
             }
         };
-        let made = run("mkfs.ext4", &["-q", "-F", "-m", "0"], &[&image])
+        let made = run("mkfs.ext4", &[&["-q", "-F", "-m", "0"], options].concat(), &[&image])
             .and_then(|()| run("mount", &["-o", "loop"], &[&image, &at]));
         match made {
             Ok(()) => Self { at },
