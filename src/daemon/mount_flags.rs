@@ -7,8 +7,8 @@ use crate::fuse::restrictions_of;
 use crate::types::error::{Result, failed, usage};
 use crate::volume::Volume;
 
-/// Returns those of `access.mount_flags`. Release 95125673 did not record them for the folders that it
-/// adopted, so these take them from the filesystem of the mountpoint.
+/// Returns those of `access.mount_flags`. An adopted volume that lacks the setting takes them from
+/// the filesystem of the mountpoint.
 pub(super) fn of_volume(volume: &Volume, mountpoint: &Path) -> Result<Vec<&'static str>> {
     if let Some(flags) = Settings::load(&volume.dir).map_err(usage)?.access.mount_flags() {
         return Ok(flags);

@@ -25,6 +25,9 @@ use crate::types::named_path;
 use crate::vfs::ActiveVfs;
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::volume::mountpoint::hidden::HiddenFiles;
+use crate::volume::mountpoint::present_path;
 use crate::volume::startup::{Intent, NodeOptions, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
@@ -253,7 +256,22 @@ fn mount(
     }
     options.kernel_options = fuse::with_restrictions(&options.kernel_options, &kept);
     let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
+
+    if !options.read_only && volume.namespace.facts.is_adopted().map_err(failed)? {
+        close_mountpoint(&volume, &request.mountpoint, &daemon.stop_signal);
+    }
     fuse::mount_active(&active, forwarding, &request.mountpoint, &options).map_err(failed)
+}
+
+/// Closes the directory that the mount of an adopted folder covers, and watches it. The mount works
+/// without that, as on a filesystem that has no modes.
+fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) {
+    let watch =
+        |covered| HiddenFiles::watch(volume.dir.clone(), covered, stop_signal.triggered.clone());
+    let closed = AdoptedFolder::close_for_mount(&volume.dir, mountpoint);
+    if let Err(error) = closed.and_then(|covered| covered.map_or(Ok(()), watch)) {
+        tracing::warn!(%error, "cannot close the mountpoint, so it looks empty while unmounted");
+    }
 }
 
 fn serve_mount(
@@ -276,8 +294,10 @@ fn serve_mount(
     let volume = daemon.state.volume()?;
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
     let (stop_signal, mountpoint) = (daemon.stop_signal.clone(), request.mountpoint.clone());
+    let dir = volume.dir.clone();
     on_signals(&volume, move || {
         stop_signal.begin();
+        let mountpoint = present_path(&dir, &mountpoint);
         // Detach a busy mount. Its open files remain until their processes close them.
         let unmounted =
             fuse::unmount(&mountpoint, false).or_else(|_| fuse::unmount(&mountpoint, true));

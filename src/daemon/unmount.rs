@@ -14,6 +14,7 @@ use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, Suggestion, counted, printable};
 use crate::volume::Volume;
+use crate::volume::mountpoint::present_path;
 
 /// After this long without progress, the progress report includes the cause.
 const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);
@@ -247,7 +248,8 @@ pub(super) fn umount(
     if let Err(error) = &written {
         tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
     }
-    if let Some(mountpoint) = mountpoint {
+    let mountpoint = mountpoint.map(|at| present_path(&volume.dir, at));
+    if let Some(mountpoint) = &mountpoint {
         fuse::unmount(mountpoint, force).map_err(|error| busy(volume, mountpoint, &error))?;
     }
     let note = (pending.contents > 0).then(|| {

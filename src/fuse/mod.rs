@@ -13,6 +13,7 @@ mod ioctl;
 mod locks;
 mod passthrough;
 mod readdirplus;
+mod rehearsal;
 mod reply;
 mod requests;
 mod restrictions;
@@ -20,6 +21,7 @@ mod root_mount;
 mod session;
 mod thread_pool;
 
+pub(crate) use self::rehearsal::rehearse_mount;
 pub(crate) use self::restrictions::{restrictions_of, with_restrictions};
 pub use self::root_mount::remount;
 pub use self::session::{MountError, MountOptions, Session, clear_dead, mount, unmount};

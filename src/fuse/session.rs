@@ -15,6 +15,7 @@ use super::filesystem::CairnFs;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
+use crate::runtime::Reopened;
 use crate::types::Ino;
 use crate::vfs::forward::ForwardingVfs;
 use crate::vfs::interface::Operations;
@@ -249,6 +250,8 @@ pub(crate) fn mount_active(
             config.mount_options.push(MountOption::RO);
         }
         config.mount_options.extend(options.kernel_options.iter().map(|word| kernel_option(word)));
+        // `fusermount3` mounts only on a directory that the user can write to.
+        let _reopened = Reopened::at(mountpoint).map_err(|e| failed(mountpoint, e.to_string()))?;
         fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)?
     };
     vfs.set_kernel_cache(Arc::new(Kernel(background.notifier())));

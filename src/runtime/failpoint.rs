@@ -165,6 +165,7 @@ pub const NAMES: &[&str] = &[
     "leave.named",
     "leave.synced",
     "leave.dropped",
+    "leave.revealed",
     "leave.directory_finished",
     "leave.ended",
     // Backups. `tests/program/archive/backup/model.rs` crashes at these.

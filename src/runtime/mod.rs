@@ -38,6 +38,7 @@ pub(crate) use self::os::atomic_replace::rename_new;
 pub use self::os::atomic_replace::replace_file;
 pub(crate) use self::os::atomic_replace::replace_file_with;
 pub(crate) use self::os::attributes::{Refusal, SavedAttributes, remove_default_acl};
+pub(crate) use self::os::closed_directory::{Reopened, is_closed};
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub(crate) use self::os::direct_io::write_direct;
 pub(crate) use self::os::directory::{Directory, descriptor_path, is_replaceable, open_entry};
@@ -49,7 +50,9 @@ pub(crate) use self::os::lease::has_writer;
 pub(crate) use self::os::medium::{Medium, is_usb_disk};
 pub(crate) use self::os::missing::if_exists;
 pub(crate) use self::os::mounts::Mount;
-pub(crate) use self::os::open_files::{FileUse, UseKind, uses_below, watchers_of};
+pub(crate) use self::os::open_files::{
+    FileUse, UseKind, other_mount_tables, uses_below, watchers_of,
+};
 pub(crate) use self::os::program::program_path;
 pub(crate) use self::os::space_reserve::SpaceReserve;
 pub use self::os::user::User;

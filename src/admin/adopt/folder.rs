@@ -108,8 +108,8 @@ impl Folder {
         let work = self.top.private(WORK_DIRECTORY.as_ref())?;
         writeln!(
             File::create_new(work.entry(NOTICE))?,
-            "Cairn is moving the files of this folder. Those that are missing here are in the \
-             volume.\nDo not delete anything. If the move was interrupted, continue it with:\n\n  {}",
+            "Cairn is moving the files of this folder. Those that are missing are in the volume, or \
+             in this directory.\nDo not delete anything. If the move was interrupted, continue it with:\n\n  {}",
             resume.line()
         )?;
         Ok(work)

@@ -17,4 +17,5 @@ mod plain_files;
 mod protection;
 pub(crate) mod renew;
 pub(crate) mod report;
+mod staging;
 pub(crate) mod survey;

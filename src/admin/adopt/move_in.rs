@@ -26,6 +26,7 @@ use crate::runtime::failpoint;
 use crate::types::error::{Result, busy, failed};
 use crate::types::{FileKind, Ino, counted};
 use crate::volume::Volume;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::transition::Transition;
 
 /// The passes after which a folder that other programs keep changing is reported as busy.
@@ -208,7 +209,11 @@ impl<'a> Adoption<'a> {
         let ledger = self.ledger;
         let is_merging = match ledger.top()?.filter(|top| top.ino.is_some()) {
             Some(top) => top.is_merged,
-            None => self.volume.namespace.stats().files > 0,
+            // The mode of a closed mountpoint is not that of the folder.
+            None => {
+                self.volume.namespace.stats().files > 0
+                    || AdoptedFolder::of_volume(&self.volume.dir).is_some()
+            }
         };
         ledger.top_down(|row| self.make_directory(&row, is_merging))?;
         self.commit()?;

@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::attributes::{Attributes, make_writable, set_flags, set_flags_of_file};
+use super::attributes::{Attributes, flags_of, make_writable, set_flags, set_flags_of_file};
 use super::contents::map_files;
 use super::folder::{
     Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, open_for_reading, receive, spare_bytes,
@@ -21,16 +21,24 @@ use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::plain_files::PlainFiles;
 use super::protection::{await_contents, await_names};
 use super::report::{Findings, Meter, Moved, cannot};
+use super::staging::Staging;
 use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::runtime::{Directory, Refusal, Room, failpoint, has_writer, open_entry, rename_new};
+use crate::runtime::{
+    Directory, Refusal, Reopened, Room, failpoint, free_inodes, has_writer, open_entry, rename_new,
+};
 use crate::types::error::{Result, damaged, failed};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
 use crate::volume::Volume;
 use crate::volume::mountpoint::transition::Transition;
 
 const PAGE_ENTRIES: usize = 1024;
+/// The least space that a directory takes, and the unit in which a file takes it.
+const BLOCK_BYTES: u64 = 4096;
+/// On a nearly full disk, a batch still takes this part of the free space. Each costs two syncs of the
+/// whole filesystem.
+const LEAST_BATCH_SHARE: u64 = 8;
 /// Contents whose blocks are dropped together, because each collection reads the whole block index.
 const DROPPED_AT_ONCE: usize = 65_536;
 
@@ -47,17 +55,23 @@ pub(crate) fn prepare(
     force: bool,
     progress: Progress<'_>,
 ) -> Result<()> {
+    let _reopened = Reopened::at(folder).map_err(cannot("open", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
     opened.existing_work_directory().map_err(cannot("write to", folder))?;
     if Transition::Adopting.folder(&volume.dir)?.is_some() {
+        // A refusal must leave the adoption as it is, with the notice that explains the folder.
+        if !force {
+            await_names(volume)?;
+        }
         super::move_in::abandon(volume, &opened)?;
     }
+
     volume.vfs.commit_all().map_err(failed)?;
     Ledger::delete(&volume.dir)?;
     let ledger = Ledger::open(&volume.dir)?;
-    let largest = list(volume, &ledger)?;
+    let listed = list(volume, &ledger)?;
     if !force {
-        check_space(volume, folder, ledger.bytes(State::Found)?, largest)?;
+        check_space(volume, folder, ledger.bytes(State::Found)?, &listed)?;
         let total = volume.replicator.progress().pending;
         volume.drain(None, &mut |now| {
             let done = total.saturating_sub(now.pending);
@@ -83,9 +97,18 @@ pub(crate) fn become_cache(volume: &Path) -> Result<()> {
     Config::set_local(volume, &change).map_err(failed)
 }
 
-/// Adds the live tree to the ledger. Returns the size of its largest file.
-fn list(volume: &Volume, ledger: &Ledger) -> Result<u64> {
-    let mut largest = 0;
+/// What the plain files need, besides their bytes.
+#[derive(Default)]
+struct Listed {
+    largest_bytes: u64,
+    /// The blocks of the directories, and the unused ends of the files' last blocks.
+    overhead_bytes: u64,
+    inodes: u64,
+}
+
+/// Adds the live tree to the ledger.
+fn list(volume: &Volume, ledger: &Ledger) -> Result<Listed> {
+    let mut listed = Listed::default();
     ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
     ledger.top_down(|row| {
         let Some(ino) = row.ino else { return Ok(()) };
@@ -101,11 +124,17 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<u64> {
                     )));
                 } else if entry.kind == FileKind::Directory {
                     ledger.add_directory(Some(row.id), &row.path.join(name), Some(entry.ino))?;
+                    listed.inodes += 1;
+                    listed.overhead_bytes += BLOCK_BYTES;
                 } else {
                     let record = volume.namespace.inode(entry.ino).map_err(failed)?;
                     let bytes = record.size.saturating_sub(record.holes);
-                    largest = largest.max(bytes);
                     ledger.add_link(row.id, name, Some(entry.ino.0), bytes)?;
+                    if record.nlink == 1 || ledger.link_count(entry.ino.0)? == 1 {
+                        listed.inodes += 1;
+                        listed.largest_bytes = listed.largest_bytes.max(bytes);
+                        listed.overhead_bytes += bytes.wrapping_neg() % BLOCK_BYTES;
+                    }
                 }
             }
             if page.last {
@@ -113,16 +142,24 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<u64> {
             }
         }
     })?;
-    Ok(largest)
+    Ok(listed)
 }
 
-fn check_space(volume: &Volume, folder: &Path, bytes: u64, largest: u64) -> Result<()> {
+fn check_space(volume: &Volume, folder: &Path, bytes: u64, listed: &Listed) -> Result<()> {
+    if let Some(free) = free_inodes(folder).filter(|free| *free < listed.inodes) {
+        return Err(failed(format!(
+            "the plain files need {} inodes, and the folder's disk has {free}",
+            listed.inodes
+        )));
+    }
+
     let device = |path: &Path| Ok(fs::metadata(path).map_err(cannot("examine", path))?.dev());
     let devices: Result<HashSet<u64>> = [folder, &volume.dir].map(device).into_iter().collect();
     let stored = volume.store.usage().map_err(failed)?.used_bytes;
     let freed = if devices?.len() == 1 { stored } else { 0 };
     // The volume's own reserves and metadata have taken a part of the reserve of the adoption.
-    let needed = bytes.min(bytes.saturating_sub(freed) + largest) + RESERVE_BYTES / 4;
+    let data = bytes.min(bytes.saturating_sub(freed) + listed.largest_bytes);
+    let needed = data + listed.overhead_bytes + RESERVE_BYTES / 4;
     let available = Room::at(folder).map_err(cannot("examine", folder))?.available;
     if needed <= available {
         return Ok(());
@@ -146,14 +183,20 @@ fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
 /// Writes the files that [`prepare`] has listed, or continues to.
 pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let ledger = Ledger::open(&volume.dir)?;
+    let reopened = Reopened::at(folder).map_err(cannot("open", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    drop(reopened);
     let top = opened.directory(Path::new("")).map_err(cannot("open", folder))?;
     make_writable(&top.itself()).map_err(cannot("change", folder))?;
     let resume = Suggestion::cairn("leave").path(folder).on(&volume.dir);
+    let work = opened.work_directory(&resume).map_err(cannot("write to", folder))?;
+    let staging = Staging::open(&opened, &work).map_err(cannot("write to", folder))?;
+
     let mut departure = Departure {
         volume,
         ledger: &ledger,
-        work: &opened.work_directory(&resume).map_err(cannot("write to", folder))?,
+        work: &work,
+        staging: &staging,
         folder: &opened,
         meter: Meter { progress, total: ledger.bytes(State::Found)?, done: 0 },
         failed: Findings::default(),
@@ -172,6 +215,7 @@ struct Departure<'d> {
     ledger: &'d Ledger,
     folder: &'d Folder,
     work: &'d Directory,
+    staging: &'d Staging<'d>,
     meter: Meter<'d>,
     /// Files that stay in the ledger, for the next run.
     failed: Findings,
@@ -193,7 +237,7 @@ impl<'d> Departure<'d> {
             let cost: u64 = items.iter().map(Item::cost).sum();
             if cost > space || items.is_empty() {
                 self.drop_blocks()?;
-                space = spare_bytes(&top).map_err(cannot("examine", &top))?;
+                space = batch_bytes(&top).map_err(cannot("examine", &top))?;
             }
             if items.is_empty() {
                 break;
@@ -201,6 +245,8 @@ impl<'d> Departure<'d> {
             space = space.saturating_sub(cost);
             self.write_batch(&items)?;
         }
+
+        self.reveal().map_err(cannot("move the files into", &top))?;
         if self.failed.is_empty() {
             self.folder.remove_work_directory().map_err(cannot("clean up", &top))?;
         }
@@ -217,6 +263,26 @@ impl<'d> Departure<'d> {
 
     fn sync(&self) -> Result<()> {
         self.folder.sync().map_err(cannot("sync", &self.folder.path))
+    }
+
+    /// Gives the staged files their places in the folder.
+    fn reveal(&mut self) -> io::Result<()> {
+        let staging = self.staging;
+        staging.reveal_all(self.work, |name, staged, top| {
+            if if_present(top.entry(&name).symlink_metadata())?.is_some() {
+                self.displace(top, Path::new(&name))?;
+            }
+
+            // An immutable or append-only file cannot be renamed.
+            let flags = flags_of(staged)?;
+            let flagged = (flags != 0).then(|| open_for_reading(staged)).transpose()?;
+            flagged.iter().try_for_each(|file| set_flags_of_file(file, 0))?;
+            let renamed = rename_new(staged, &top.entry(&name));
+            flagged.iter().try_for_each(|file| set_flags_of_file(file, flags))?;
+            renamed?;
+            failpoint::reach("leave.revealed");
+            Ok(())
+        })
     }
 
     /// Removes the temporary files, whose names are numbers.
@@ -241,7 +307,9 @@ impl<'d> Departure<'d> {
 
     fn make_directory(&mut self, row: &DirectoryRow) -> io::Result<()> {
         let path = &row.path;
-        if let Some(existing) = if_present(self.folder.directory(path))? {
+        let Some(name) = path.file_name() else { return Ok(()) };
+        let parent = self.staging.parent_of(path)?;
+        if let Some(existing) = if_present(parent.below(Path::new(name)))? {
             make_writable(&existing.itself())?;
             // Its files must not be more open than they will be. Finishing it reports a refusal.
             if let Some(ino) = row.ino {
@@ -251,8 +319,6 @@ impl<'d> Departure<'d> {
             }
             return Ok(());
         }
-        let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
-        let parent = self.folder.directory(parent)?;
         if if_present(parent.entry(name).symlink_metadata())?.is_some() {
             self.displace(&parent, path)?;
         }
@@ -331,7 +397,7 @@ impl<'d> Departure<'d> {
 
     /// Frees a link's name. An entry with the same content is from an earlier run, and is removed.
     fn vacate(&mut self, link: &Link, ino: Ino, expected: &Attributes) -> io::Result<Directory> {
-        let directory = self.folder.directory(&link.directory)?;
+        let directory = self.staging.parent_of(&link.path())?;
         let path = directory.entry(&link.name);
         match if_present(self.plain_files().has_content(&path, ino, expected)) {
             Ok(None) => {}
@@ -390,4 +456,9 @@ impl<'d> Departure<'d> {
 
 fn is_written(path: &Path, attributes: &Attributes) -> io::Result<bool> {
     Ok(attributes.kind == FileKind::File && has_writer(&open_for_reading(path)?)? == Some(true))
+}
+
+/// Returns how many bytes the next batch may write.
+fn batch_bytes(folder: &Path) -> io::Result<u64> {
+    Ok(spare_bytes(folder)?.max(Room::at(folder)?.available / LEAST_BATCH_SHARE))
 }

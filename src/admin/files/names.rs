@@ -24,6 +24,7 @@ use crate::types::{FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
+use crate::volume::mountpoint::present_path;
 
 /// The advice that follows "already exists" when an upload is refused.
 pub(crate) const HOW_TO_REPLACE: &str =
@@ -117,11 +118,12 @@ impl NameEditor {
 
     /// Opens the entry's parent directory in the mount, without following symbolic links or
     /// crossing mount points. Returns `None` if the volume is not mounted.
-    fn directory(&self, entry: &EntryPath) -> Result<Option<OwnedFd>> {
+    fn directory(&self, volume: &Volume, entry: &EntryPath) -> Result<Option<OwnedFd>> {
         let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
         let refused = |errno| refused(errno, &entry.what);
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = Directory::open(mountpoint);
+        let root = Directory::open(mountpoint)
+            .or_else(|_| Directory::open(&present_path(&volume.dir, mountpoint)));
         let mut path = PathBuf::from(".");
         for name in &entry.parents {
             path.push(OsStr::from_bytes(name.as_bytes()));
@@ -138,7 +140,7 @@ impl NameEditor {
 
     /// Renames `from`, which is in the same directory, over `entry`.
     pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
-        let renamed = if let Some(at) = self.directory(entry)? {
+        let renamed = if let Some(at) = self.directory(volume, entry)? {
             rustix::fs::renameat(&at, from.as_bytes(), &at, entry.name.as_bytes())
         } else {
             let from = (entry.parent, from);
@@ -154,7 +156,7 @@ impl NameEditor {
         let new = entry.name.as_bytes();
         entry.check_flags(volume)?;
         if volume.namespace.tree.permit_entry_change(entry.parent, from).is_ok()
-            && let Ok(Some(at)) = self.directory(entry)
+            && let Ok(Some(at)) = self.directory(volume, entry)
             && rustix::fs::renameat_with(&at, old, &at, new, RenameFlags::NOREPLACE).is_ok()
         {
             return Ok(());
@@ -170,7 +172,9 @@ impl NameEditor {
 
     /// Moves `from` to `to`, which must not exist.
     pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<()> {
-        let renamed = if let Some((old, new)) = self.directory(from)?.zip(self.directory(to)?) {
+        let renamed = if let Some((old, new)) =
+            self.directory(volume, from)?.zip(self.directory(volume, to)?)
+        {
             let (old_name, new_name) = (from.name.as_bytes(), to.name.as_bytes());
             rustix::fs::renameat_with(old, old_name, new, new_name, RenameFlags::NOREPLACE)
         } else {
@@ -185,7 +189,7 @@ impl NameEditor {
         if kind != FileKind::Directory {
             return self.remove(volume, entry, kind);
         }
-        let Some(above) = self.directory(entry)? else {
+        let Some(above) = self.directory(volume, entry)? else {
             return volume.remove_tree(entry.parent, &entry.name);
         };
         let path = descriptor_path(&above);
@@ -214,7 +218,7 @@ impl NameEditor {
     /// Removes a file or an empty directory.
     pub fn remove(&self, volume: &Volume, entry: &EntryPath, kind: FileKind) -> Result<()> {
         let is_directory = kind == FileKind::Directory;
-        let removed = if let Some(at) = self.directory(entry)? {
+        let removed = if let Some(at) = self.directory(volume, entry)? {
             let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
             rustix::fs::unlinkat(at, entry.name.as_bytes(), flags)
         } else if is_directory {

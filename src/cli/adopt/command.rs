@@ -13,6 +13,7 @@ use super::dialogue::{
     confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, with_volume,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
+use super::refusals::{refuse_other_folders_volume, rehearse};
 use crate::admin::adopt::move_in;
 use crate::admin::adopt::renew::renew;
 use crate::admin::adopt::report::Moved;
@@ -30,11 +31,12 @@ use crate::config::{AccessConfig, Config, LocalChange, MOUNT_FLAGS_KEY, Settings
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::runtime::{Shutdown, UseKind, failpoint, uses_below};
+use crate::runtime::{Directory, Reopened, Shutdown, UseKind, failpoint, uses_below};
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::types::{ByteSize, Suggestion, counted, named_path};
 use crate::volume::create::prepare_folder;
 use crate::volume::identity::Identity;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::memory::remember;
 use crate::volume::mountpoint::transition::Transition;
@@ -49,6 +51,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 #[command(
     after_help = "Examples:\n  cairn adopt ~/Pictures --backend /mnt/usb/pictures\n  cairn adopt /srv/data --backend 's3://bucket/data?encrypt=1' --yes --autostart\n  cairn adopt ~/Pictures     (continues after an interruption)\n\nWithout --volume, the volume is the one last mounted on the folder, or a new one on its filesystem."
 )]
+#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct Adopt {
     /// The folder, which becomes the mountpoint.
     folder: PathBuf,
@@ -68,6 +71,9 @@ pub(crate) struct Adopt {
     /// Move a folder that is encrypted at rest into a volume directory that is not.
     #[arg(long)]
     allow_plaintext: bool,
+    /// Add the files to a volume that belongs to another folder. This folder then shows both.
+    #[arg(long)]
+    merge: bool,
 }
 
 /// The output of `cairn adopt`.
@@ -99,11 +105,17 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     output.set_volume(&volume);
     check_mountpoint(&volume, &folder)?;
     let volume = enter_or_reserve(&volume)?;
+    if !request.merge && Transition::Adopting.folder(&volume)?.is_none() {
+        refuse_other_folders_volume(&folder, &volume, output)?;
+    }
+    // The mountpoint of an earlier adoption may hide files.
+    let reopened = Reopened::at(&folder).map_err(failed)?;
     let plan = Plan::new(folder, volume, &request.backends, request.local.change(), output)?;
     let Plan { folder, volume, .. } = &plan;
     if !request.allow_plaintext {
         plan.refuse_decryption()?;
     }
+    rehearse(folder)?;
     confirm(&plan.describe()?, request.yes)?;
     set_up(&plan, request.local.change(), output)?;
     let shell_note = stale_directory_note(folder);
@@ -124,6 +136,10 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
                  mount, hidden and unprotected"
             ));
         }
+    }
+    drop(reopened);
+    if let Err(error) = Directory::open(folder).and_then(|at| AdoptedFolder::close(volume, &at)) {
+        output.note(&format!("warning: the folder will look empty while unmounted: {error}"));
     }
     mount_existing(volume, folder, output).map_err(|failure| failure.with_hint(&hint))?;
     shell_note.iter().for_each(|note| output.note(note));
@@ -292,7 +308,7 @@ fn offer_autostart(
             unit.name
         ),
         (false, _) => format!(
-            "after a restart the folder is empty until you run {mount}; to mount it at every \
+            "after a restart the folder is closed until you run {mount}; to mount it at every \
              {when}, run {}",
             Suggestion::cairn("adopt --autostart").path(folder)
         ),

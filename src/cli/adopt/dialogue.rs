@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::admin::adopt::folder::WORK_DIRECTORY;
 use crate::admin::adopt::report::Moved;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::Target;
@@ -54,6 +55,19 @@ pub(super) fn refuse_shared(volume: &Path) -> Result<()> {
         "{} is a follower or a node of a cluster, so other machines can change its files\n\
          hint: copy the files through the mount, with `rsync -aHAX`",
         shown(volume)
+    )))
+}
+
+/// Fails if the folder has the work directory of a move that the command does not know of.
+pub(super) fn refuse_unknown_move(folder: &Path) -> Result<()> {
+    let work = folder.join(WORK_DIRECTORY);
+    if work.symlink_metadata().is_err() {
+        return Ok(());
+    }
+    Err(usage(format!(
+        "another move of this folder has not finished\nhint: see README.txt in {}; if the folder had \
+         another path then, rename it back first",
+        shown(&work)
     )))
 }
 

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Serialize;
 
+use super::affected::describe_users;
 use super::autostart::Unit;
 use super::dialogue::{
-    confirm, mounted_at, refuse_shared, report_exceptions, resolve_folder, with_volume,
+    confirm, mounted_at, refuse_shared, refuse_unknown_move, report_exceptions, resolve_folder,
+    with_volume,
 };
 use crate::admin::adopt::move_out;
 use crate::admin::adopt::report::Moved;
@@ -59,6 +61,7 @@ fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target>
         return Target::of_volume(request.volume.clone());
     }
     let Some(volume) = remembered(folder) else {
+        refuse_unknown_move(folder)?;
         return Err(not_found(format!(
             "{} is a plain folder\nhint: if it belongs to a volume that is not mounted, name that \
              with --volume DIR",
@@ -83,12 +86,14 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     }
     let status = target.call(&GetStatus {}, output)?;
     let size = format!("{}, {}", counted(status.files, "file", "files"), ByteSize(status.bytes));
-    let plan = [
+    let mut plan = vec![
         format!("Make {} a plain folder: {size}.", shown(folder)),
-        "The folder is incomplete meanwhile, and later changes to it are not protected.".into(),
+        "The folder cannot be listed until it is complete, and later changes to it are not protected."
+            .into(),
         format!("The volume {} becomes read-only.", shown(volume)),
         "Its backends keep every file, snapshot and restore point.".into(),
     ];
+    plan.extend(describe_users(folder)?);
     confirm(&plan, request.yes)?;
     std::env::set_current_dir("/").map_err(failed)?;
     let cannot_record = |error| failed(format!("cannot record the folder's volume: {error}"));

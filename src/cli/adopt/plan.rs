@@ -3,26 +3,29 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use super::affected::{describe_bind_mounts, describe_users};
 use super::backends::{attainable_policy, device_of, existing, new_backends, with_defaults};
-use super::dialogue::refuse_shared;
-use crate::admin::adopt::folder::{RESERVE_BYTES, WORK_DIRECTORY, spare_bytes};
-use crate::admin::adopt::report::Findings;
+use super::dialogue::{refuse_shared, refuse_unknown_move};
+use super::refusals::refuse_own_needs;
+use crate::admin::adopt::folder::{RESERVE_BYTES, spare_bytes};
 use crate::admin::adopt::survey::Survey;
 use crate::backends::{BackendSpec, overlaps};
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, shown};
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::replication::Policy;
-use crate::runtime::{
-    Room, base_directory, encryption_of, is_replaceable, uses_below, watchers_of,
-};
+use crate::runtime::{Room, base_directory, encryption_of, free_inodes, is_replaceable};
 use crate::types::error::{Result, failed, usage};
 use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::memory::{remembered, with_same_owner};
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::recovery::existing_volumes;
+
+/// The inodes that a new volume needs to start with, for its directories, tables and segments.
+const VOLUME_INODES: u64 = 1024;
 
 pub(super) struct Plan {
     pub folder: PathBuf,
@@ -43,7 +46,11 @@ pub(super) struct Plan {
 /// Returns the volume that the folder remembers, or else an unused path, if possible on the folder's
 /// filesystem, where the originals make room for it. Root's is one that no other user can replace.
 pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf> {
-    if let Some(known) = remembered(folder).filter(|known| known.is_dir()) {
+    // The folder that had this path may have moved on with its parent.
+    let is_its_own = |volume: &PathBuf| {
+        volume.is_dir() && AdoptedFolder::of_volume(volume).is_none_or(|one| one.is_at(folder))
+    };
+    if let Some(known) = remembered(folder).filter(is_its_own) {
         return with_same_owner(folder, &known);
     }
     let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
@@ -85,14 +92,7 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
     if let Some(other) = remembered(folder).filter(|other| !is_same_directory(other, volume)) {
         Transition::Adopting.refuse(&other)?;
     }
-    let work = folder.join(WORK_DIRECTORY);
-    if work.symlink_metadata().is_ok() {
-        return Err(usage(format!(
-            "another move of this folder has not finished\nhint: see README.txt in {}",
-            shown(&work)
-        )));
-    }
-    Ok(false)
+    refuse_unknown_move(folder).map(|()| false)
 }
 
 fn available(path: &Path) -> Result<u64> {
@@ -126,6 +126,9 @@ impl Plan {
                     shown(&folder)
                 )));
             }
+        }
+        if !is_resumed {
+            refuse_own_needs(&folder, &[&backends[..], &added[..]].concat())?;
         }
         let role = local.role.or(config.as_ref().map(|config| config.store.role));
         let role = role.unwrap_or(LocalRole::Replica);
@@ -232,6 +235,15 @@ impl Plan {
                 ByteSize(free)
             )));
         }
+        if let Some(free) = free_inodes(existing(&self.volume)).filter(|free| *free < VOLUME_INODES)
+        {
+            return Err(failed(format!(
+                "the volume {} needs {VOLUME_INODES} free inodes, and its disk has {free}\nhint: \
+                 delete some files there, or choose another disk with --volume DIR",
+                shown(&self.volume)
+            )));
+        }
+
         let locations = self.backends.len() + usize::from(role != LocalRole::Cache);
         let each_holds_all = locations <= self.policy.target.into();
         for path in self.added.iter().filter(|_| each_holds_all).filter_map(BackendSpec::path) {
@@ -306,14 +318,15 @@ impl Plan {
         if !survey.dropped.is_empty() {
             lines.push(format!("These extended attributes cannot be kept:{}", survey.dropped));
         }
-        let mut users = Findings::default();
-        let watchers = watchers_of(folder).map_err(failed)?;
-        watchers.into_iter().chain(uses_below(folder)).for_each(|one| users.add(one));
-        if !users.is_empty() {
-            lines.push(format!(
-                "These programs will see the files disappear. Stop any that syncs the folder:{users}"
-            ));
-        }
+        lines.extend([
+            "While it is not mounted, only root can list or write to the folder, and sees it empty."
+                .into(),
+            "A backup that stays on one filesystem (restic -x, rsync -x) will skip it, unless you \
+             name it there."
+                .into(),
+        ]);
+        lines.extend(describe_users(folder)?);
+        lines.extend(describe_bind_mounts(folder)?);
         Ok(lines)
     }
 }

@@ -7,12 +7,15 @@ use crate::cli::args::mount::Mount;
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{print_stderr, shown};
 use crate::cli::volume::setup::volume_dir;
+use crate::runtime::is_closed;
 use crate::types::Suggestion;
 use crate::types::error::{Error, Result, not_found, usage};
 use crate::volume::identity::Identity;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::memory::{
     remember, remembered, with_same_identity, with_same_owner,
 };
+use crate::volume::mountpoint::transition::Transition;
 
 pub(super) struct Choice {
     pub volume: PathBuf,
@@ -44,10 +47,26 @@ impl Choice {
             || [&request.follow, &request.cluster, &options.follow, &options.cluster]
                 .iter()
                 .any(|url| url.is_some());
+        let creates_default = !is_named
+            && !Identity::exists(&usual)
+            && request.backends.is_empty()
+            && !options.create;
+        if creates_default && last.is_none() && mountpoint.metadata().is_ok_and(|at| is_closed(&at))
+        {
+            return Err(not_found(format!(
+                "{} is closed like the mountpoint of an adopted folder, but remembers no volume\n\
+                 hint: name its volume with --volume DIR; to create an empty one, use -o create",
+                shown(mountpoint)
+            )));
+        }
+
         let Some(last) = last.filter(|last| !is_named && !is_same_directory(last, &usual)) else {
             return chosen(usual);
         };
-        match (Identity::exists(&usual), Identity::exists(&last)) {
+        // Any other volume would make an adopted folder look empty.
+        let is_adopted = AdoptedFolder::of_volume(&last).is_some_and(|one| one.is_at(mountpoint))
+            || Transition::Adopting.folder(&last).is_ok_and(|folder| folder.is_some());
+        match (Identity::exists(&usual) && !is_adopted, Identity::exists(&last)) {
             (true, true) => {
                 print_stderr(format_args!(
                     "cairn: warning: mounting the default volume, but {} was last the mountpoint of \

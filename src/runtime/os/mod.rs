@@ -3,6 +3,7 @@
 
 pub(super) mod atomic_replace;
 pub(super) mod attributes;
+pub(super) mod closed_directory;
 pub(super) mod descriptors;
 pub(super) mod direct_io;
 pub(super) mod directory;

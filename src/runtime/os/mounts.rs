@@ -11,6 +11,8 @@ pub(crate) struct Mount {
     /// The directory within the filesystem that is mounted at `point`.
     pub root: PathBuf,
     pub point: PathBuf,
+    /// Mounts that are made later below the original directory do not appear in this one.
+    pub is_private: bool,
     pub filesystem: String,
     pub source: PathBuf,
     /// The filesystem's own options, still escaped.
@@ -35,10 +37,16 @@ impl Mount {
             device: left.next()?.to_owned(),
             root: unescape(left.next()?),
             point: unescape(left.next()?),
+            is_private: !left
+                .any(|field| field.starts_with("shared:") || field.starts_with("master:")),
             filesystem: right.next()?.to_owned(),
             source: unescape(right.next()?),
             options: right.next().unwrap_or_default().to_owned(),
         })
+    }
+
+    pub fn is_cairn(&self) -> bool {
+        self.filesystem == "fuse.cairn"
     }
 
     /// Returns the value of an option such as `upperdir`.

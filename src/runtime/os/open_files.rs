@@ -3,10 +3,12 @@
 //! Only the processes that this user may inspect are seen, and they come and go during the scan, so
 //! an entry that cannot be read is skipped.
 
+use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
+use super::mounts::Mount;
 use crate::types::printable;
 
 /// The most uses that a scan returns, apart from those for writing.
@@ -76,8 +78,11 @@ impl Process {
         let mut uses = Vec::new();
         for (entry, path) in self.descriptors().filter(|(_, path)| path.starts_with(top)) {
             // The mode of the link is the access mode of the descriptor.
-            let writes = entry.metadata().is_ok_and(|link| link.mode() & 0o200 != 0);
-            uses.push(self.using(kind(writes), path));
+            let access = entry.metadata().map_or(0o400, |link| link.mode() & 0o600);
+            // The daemon of an adopted folder holds the directory below its mount in this way.
+            if access != 0 || path != top {
+                uses.push(self.using(kind(access & 0o200 != 0), path));
+            }
         }
         for line in self.text("maps").lines() {
             let path = Path::new(line.find('/').map_or("", |at| &line[at..]));
@@ -121,4 +126,15 @@ pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
     };
     let watchers = Process::others().filter(watches);
     Ok(watchers.map(|process| process.using(UseKind::Watching, directory.to_owned())).collect())
+}
+
+/// Returns the mount table of each other mount namespace, with the name of one process in it.
+pub(crate) fn other_mount_tables() -> Vec<(String, Vec<Mount>)> {
+    let mut seen = HashSet::from([fs::read_link("/proc/self/ns/mnt").ok(), None]);
+    let is_first = |process: &Process| seen.insert(fs::read_link(process.dir.join("ns/mnt")).ok());
+    let table = |process: Process| {
+        let name = format!("{} (process {})", process.text("comm").trim_end(), process.pid);
+        (name, Mount::parse_table(&process.text("mountinfo")))
+    };
+    Process::others().filter(is_first).map(table).collect()
 }

@@ -1,21 +1,25 @@
 //! Files that lie in the mountpoint itself, where the mount hides them and nothing protects them.
 //!
-//! They can only be seen before mounting, so the result is kept in the volume directory.
+//! They can only be seen before mounting, or through a descriptor from that time, so the result is
+//! kept in the volume directory.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::{Mount, replace_file};
+use crate::runtime::{Directory, Mount, Reopened, Shutdown, Worker, descriptor_path, replace_file};
 use crate::types::{ByteSize, Suggestion, counted, printable};
 
 const FILE: &str = "hidden.json";
 /// The most entries that are examined, so that a large tree does not delay the mount.
 const MAX_ENTRIES: u64 = 10_000;
+/// How often the directory below an adopted folder is examined.
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HiddenFiles {
     mountpoint: OsString,
     /// Empty files are not counted: they are a common mark of a directory that is not mounted.
@@ -29,12 +33,54 @@ pub(crate) struct HiddenFiles {
 impl HiddenFiles {
     /// Counts the files that a mount at `mountpoint` is about to hide.
     pub fn record(volume: &Path, mountpoint: &Path, accepted: bool) -> io::Result<()> {
-        let mountpoint = mountpoint.canonicalize()?.into_os_string();
+        Self::count_in(&Directory::open(mountpoint)?, accepted)?.save(volume)
+    }
+
+    /// Counts again whenever the `covered` directory has new entries, until `stop`. Root can write
+    /// there despite its mode, such as from a container that does not see the mount.
+    pub fn watch(volume: PathBuf, covered: Directory, stop: Shutdown) -> io::Result<()> {
+        let modified = |directory: &Directory| descriptor_path(directory).metadata()?.modified();
+        let mut counted_at = modified(&covered)?;
+        let mut check = move || -> io::Result<()> {
+            let now = modified(&covered)?;
+            if now == counted_at {
+                return Ok(());
+            }
+
+            let known = Self::load(&volume);
+            let hidden = Self::count_in(&covered, false)?;
+            // Files that arrive in a new subdirectory do not change the time again.
+            if hidden.files > 0 {
+                counted_at = now;
+            }
+            if known.as_ref() == Some(&hidden) { Ok(()) } else { hidden.save(&volume) }
+        };
+
+        Worker::new("cairn-covered").run(move || {
+            while !stop.wait(WATCH_INTERVAL) {
+                if let Err(error) = check() {
+                    tracing::debug!(%error, "cannot look for files below the mount");
+                }
+            }
+        })
+    }
+
+    fn count_in(directory: &Directory, accepted: bool) -> io::Result<Self> {
+        let _reopened = Reopened::new(directory)?;
+        let mountpoint = directory.canonical_path()?.into_os_string();
         let mut hidden = Self { mountpoint, files: 0, bytes: 0, is_partial: false, accepted };
-        hidden.count();
+        hidden.count(descriptor_path(directory));
+        Ok(hidden)
+    }
+
+    fn load(volume: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()
+    }
+
+    fn save(&self, volume: &Path) -> io::Result<()> {
         let path = volume.join(FILE);
-        if hidden.files > 0 {
-            replace_file(&path, &serde_json::to_vec(&hidden)?, 0o644)
+        if self.files > 0 {
+            replace_file(&path, &serde_json::to_vec(self)?, 0o644)
         } else if path.exists() {
             fs::remove_file(path)
         } else {
@@ -43,8 +89,8 @@ impl HiddenFiles {
     }
 
     /// Skips directories that this user cannot list, such as `lost+found`.
-    fn count(&mut self) {
-        let mut directories = vec![Path::new(&self.mountpoint).to_owned()];
+    fn count(&mut self, top: PathBuf) {
+        let mut directories = vec![top];
         let mut seen = 0;
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -67,7 +113,7 @@ impl HiddenFiles {
 
     /// Returns the files that the volume's mount hides now.
     pub fn of(volume: &Path) -> Option<Self> {
-        let hidden: Self = serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()?;
+        let hidden = Self::load(volume)?;
         let hides = |mount: &Mount| {
             mount.point.as_os_str() == hidden.mountpoint
                 && mount.source.canonicalize().ok() == volume.canonicalize().ok()
@@ -77,7 +123,7 @@ impl HiddenFiles {
 
     pub fn problem(&self) -> String {
         format!(
-            "The mount hides {}{} ({}) that {} held before, and Cairn does not protect hidden files.",
+            "The mount hides {}{} ({}) in {} itself, and Cairn does not protect hidden files.",
             if self.is_partial { "at least " } else { "" },
             counted(self.files, "file", "files"),
             ByteSize(self.bytes),

@@ -10,7 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::runtime::{base_directory, if_exists, replace_file};
+use super::adopted::AdoptedFolder;
+use crate::runtime::{base_directory, if_exists, is_closed, replace_file};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, named_path, printable};
 use crate::volume::identity::Identity;
@@ -38,7 +39,20 @@ fn remembered_id(mountpoint: &Path) -> io::Result<Option<String>> {
 
 /// Returns the directory of the volume that this user last mounted at `mountpoint`.
 pub(crate) fn remembered(mountpoint: &Path) -> Option<PathBuf> {
-    link_of(mountpoint).and_then(fs::read_link).ok()
+    link_of(mountpoint).and_then(fs::read_link).ok().or_else(|| volume_of_moved_folder(mountpoint))
+}
+
+/// Returns the volume of each mountpoint that this user has used. Some may no longer exist.
+pub(crate) fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
+    let entries = links().and_then(fs::read_dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| fs::read_link(entry.path()).ok())
+}
+
+/// Finds the volume of an adopted folder whose parent was renamed, among this user's own volumes.
+fn volume_of_moved_folder(mountpoint: &Path) -> Option<PathBuf> {
+    fs::metadata(mountpoint).ok().filter(is_closed)?;
+    remembered_volumes()
+        .find(|volume| AdoptedFolder::of_volume(volume).is_some_and(|one| one.is_at(mountpoint)))
 }
 
 fn replaced(mountpoint: &Path, volume: &Path, change: &str) -> Error {
@@ -77,7 +91,8 @@ pub(crate) fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<Pat
 pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
     let id = Identity::load(volume).ok().map(|identity| identity.id.to_string());
     let volume = named_path(volume);
-    if remembered(mountpoint).as_ref() == Some(&volume) && remembered_id(mountpoint)? == id {
+    let known = link_of(mountpoint).and_then(fs::read_link).ok();
+    if known.as_ref() == Some(&volume) && remembered_id(mountpoint)? == id {
         return Ok(());
     }
 
@@ -104,5 +119,5 @@ pub(crate) fn forget(mountpoint: &Path) -> io::Result<()> {
     }
     let link = link_of(mountpoint)?;
     if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
-    fs::remove_file(link)
+    if_exists(fs::remove_file(link)).map(drop)
 }

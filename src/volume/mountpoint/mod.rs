@@ -1,5 +1,29 @@
 //! The relation between a volume and the directory that it is mounted on.
 
+pub(crate) mod adopted;
 pub(crate) mod hidden;
 pub(crate) mod memory;
 pub(crate) mod transition;
+
+use std::path::{Path, PathBuf};
+
+use crate::runtime::Mount;
+use crate::types::named_path;
+
+/// Returns where a volume that was mounted at `mountpoint` is now. A directory above a mountpoint can
+/// be renamed, but the mountpoint itself cannot.
+pub(crate) fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
+    let source = named_path(volume);
+    let mut mounts = Mount::all().unwrap_or_default();
+    mounts.retain(|mount| {
+        mount.is_cairn()
+            && mount.source == source
+            && mount.root == Path::new("/")
+            && mount.point.file_name() == mountpoint.file_name()
+    });
+
+    let parent = mountpoint.parent().and_then(|parent| parent.canonicalize().ok());
+    let is_in_place = mounts.iter().any(|mount| mount.point.parent() == parent.as_deref());
+    let moved = mounts.into_iter().next().filter(|_| !is_in_place);
+    moved.map_or_else(|| mountpoint.to_owned(), |mount| mount.point)
+}

@@ -68,9 +68,14 @@ impl Transition {
     pub fn remedy(self, volume: &Path, folder: &Path) -> String {
         let adopt = Suggestion::cairn("adopt").path(folder).on(volume);
         let leave = Suggestion::cairn("leave").path(folder).on(volume);
+        let is_unfinished = self == Self::Adopting || volume.join(LEDGER_FILE).exists();
         match self {
+            _ if is_unfinished && !folder.exists() => format!(
+                "that folder is missing; attach its disk or undo its rename, then run {}",
+                if self == Self::Adopting { adopt } else { leave }
+            ),
             Self::Adopting => format!("continue it with {adopt}, or undo it with {leave}"),
-            Self::Left if volume.join(LEDGER_FILE).exists() => format!(
+            Self::Left if is_unfinished => format!(
                 "the move has not finished, so that folder is incomplete; continue it with {leave}"
             ),
             Self::Left => {

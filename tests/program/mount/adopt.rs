@@ -18,27 +18,27 @@ use crate::support::{
 
 const MIB: usize = 1 << 20;
 const DEADLINE: Duration = Duration::from_mins(10);
-const WORK: &str = "CAIRN-MOVE-IN-PROGRESS";
+pub(super) const WORK: &str = "CAIRN-MOVE-IN-PROGRESS";
 
-type Tree = BTreeMap<PathBuf, Entry>;
+pub(super) type Tree = BTreeMap<PathBuf, Entry>;
 
 /// A folder with its volume and backend. The folder is unmounted on drop.
-struct Site<'w> {
+pub(super) struct Site<'w> {
     world: &'w World,
-    folder: PathBuf,
-    volume: Volume<'w>,
-    backend: String,
+    pub folder: PathBuf,
+    pub volume: Volume<'w>,
+    pub backend: String,
 }
 
 impl<'w> Site<'w> {
-    fn new(world: &'w World, parent: &str) -> Self {
+    pub fn new(world: &'w World, parent: &str) -> Self {
         let folder = world.make_dir(&format!("{parent}/My Pictures"));
         let volume = Volume { world, dir: world.path(parent).join("volume") };
         let backend = world.backend_url(&format!("usb-{}", parent.replace('/', "-")));
         Self { world, folder, volume, backend }
     }
 
-    fn run(&self, verb: &str, crash_at: &str, words: &[&str]) -> Run {
+    pub fn run(&self, verb: &str, crash_at: &str, words: &[&str]) -> Run {
         let mut command = self.world.command(env!("CARGO_BIN_EXE_cairn"));
         command.arg(verb).arg(&self.folder).arg("--volume").arg(&self.volume.dir).args(words);
         if verb == "adopt" {
@@ -48,33 +48,33 @@ impl<'w> Site<'w> {
         run(command, DEADLINE)
     }
 
-    fn adopt(&self) -> Run {
+    pub fn adopt(&self) -> Run {
         self.run("adopt", "", &["--yes"])
     }
 
-    fn leave(&self) -> Run {
+    pub fn leave(&self) -> Run {
         self.run("leave", "", &["--yes"])
     }
 
     /// Runs the verb that `point` belongs to, up to that point.
     #[track_caller]
-    fn crash(&self, point: &str) {
+    pub fn crash(&self, point: &str) {
         self.run(&point[..5], point, &["--yes"]).fails(-1, &["killed at"]);
     }
 
-    fn sh(&self, script: &str) -> String {
+    pub fn sh(&self, script: &str) -> String {
         let mut command = self.world.command("sh");
         command.args(["-ec", script]).current_dir(&self.folder);
         run(command, DEADLINE).ok().stdout
     }
 
-    fn is_mounted(&self) -> bool {
+    pub fn is_mounted(&self) -> bool {
         let device = |path: &Path| fs::metadata(path).unwrap().dev();
         device(&self.folder) != device(self.folder.parent().unwrap())
     }
 
     #[track_caller]
-    fn assert_has(&self, expected: &Tree) {
+    pub fn assert_has(&self, expected: &Tree) {
         assert_eq!(difference(expected, &snapshot(&self.folder)), Vec::<String>::new());
     }
 
@@ -451,7 +451,11 @@ fn ordinary_user_adopts_with_one_command() {
         unit=.config/systemd/user/default.target.wants/cairn-folder@$(systemd-escape -p "$FOLDER").service
         grep -x "ExecStart=$HOME/cairn mount %f --remembered --foreground" "$unit"
         ./cairn umount "$FOLDER"
+        if ls "$FOLDER" || touch "$FOLDER/new"; then exit 9; fi
         ./cairn mount "$FOLDER" --remembered
+        ./cairn umount "$FOLDER"
+        test "$(stat -c %a "$FOLDER")" = 0
+        ./cairn adopt "$FOLDER" --yes
         grep kept "$FOLDER/sealed/file"
         ./cairn leave "$FOLDER" --yes
         test ! -L "$unit""#;

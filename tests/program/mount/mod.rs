@@ -1,6 +1,8 @@
 //! Mounting and unmounting, mount options, and the filesystems below a volume.
 
 mod adopt;
+mod adopt_plan;
+mod adopted_folder;
 mod health;
 mod lifecycle;
 mod limited_filesystems;

@@ -67,6 +67,17 @@ fn adopted_folder_mounts_and_leaves() {
 }
 
 #[test]
+fn adopted_folder_is_closed_by_adopting_it_again() {
+    let world = world_of_root();
+    let adoption = Adoption::unpack(&world, "adopted");
+
+    adoption.run("adopt", &["--yes"]);
+    adoption.0.cairn(&["umount"]).ok();
+    assert_eq!(fs::metadata(world.path("home")).unwrap().mode() & 0o777, 0);
+    adoption.run("leave", &["--yes"]);
+}
+
+#[test]
 fn unfinished_adoption_resumes() {
     let world = world_of_root();
     let adoption = Adoption::unfinished(&world);

@@ -241,7 +241,7 @@ fn leave_uses_no_work_directory_of_another_user() {
     volume.cairn(&["adopt", "home/data", "--backend", &world.backend_url("b"), "--yes"]).ok();
     Mount::adopted(&volume, world.path("home/data")).umount().ok();
 
-    as_user(&world, "mkdir data/CAIRN-MOVE-IN-PROGRESS").ok();
+    as_user(&world, "chmod 755 data; mkdir data/CAIRN-MOVE-IN-PROGRESS").ok();
     volume.cairn(&["leave", "home/data", "--yes"]).fails(1, &["belongs to user"]);
     as_user(&world, "rmdir data/CAIRN-MOVE-IN-PROGRESS").ok();
     volume.cairn(&["leave", "home/data", "--yes"]).ok();

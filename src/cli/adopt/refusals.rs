@@ -1,0 +1,160 @@
+//! The reasons to refuse an adoption that lie outside the folder's files.
+
+use std::fs::{File, FileTimes};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Access;
+use rustix::io::Errno;
+
+use super::backends::resolved;
+use crate::backends::BackendSpec;
+use crate::cli::client::{Target, is_same_directory};
+use crate::cli::output::{Output, shown};
+use crate::protocol::operations::status::report::GetStatus;
+use crate::runtime::program_path;
+use crate::types::error::{Result, failed, usage};
+use crate::volume::identity::Identity;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::volume::mountpoint::memory::{remembered, remembered_volumes, state_directory};
+
+/// For each URL scheme, where in the home directory its client looks for credentials.
+const USUAL_CREDENTIALS: [(&str, &str); 5] = [
+    ("s3:", ".aws"),
+    ("sftp:", ".ssh"),
+    ("gcs:", ".config/gcloud"),
+    ("rclone:", ".config/rclone"),
+    ("gdrive:", ".config/rclone"),
+];
+
+/// Fails if `volume` has the files of another folder, which would appear in this one.
+pub(super) fn refuse_other_folders_volume(
+    folder: &Path,
+    volume: &Path,
+    output: &Output,
+) -> Result<()> {
+    if !Identity::exists(volume) {
+        return Ok(());
+    }
+    let is_this_volume = |other: PathBuf| is_same_directory(&other, volume);
+    let target = Target::of_volume(Some(volume.to_owned()))?;
+
+    let owner = match (AdoptedFolder::of_volume(volume), target.mountpoint()) {
+        (Some(known), _) if known.is_at(folder) => return Ok(()),
+        (Some(known), _) => shown(known.path()),
+        (None, Some(mountpoint)) => shown(&mountpoint),
+        (None, None) => {
+            let is_used_elsewhere = !remembered(folder).is_some_and(is_this_volume)
+                && remembered_volumes().any(is_this_volume);
+            if !is_used_elsewhere || target.call(&GetStatus {}, output)?.files == 0 {
+                return Ok(());
+            }
+            "another mountpoint".to_owned()
+        }
+    };
+    Err(usage(format!(
+        "{} is the volume of {owner}, whose files would appear in {}\nhint: leave out --volume, and \
+         the folder gets a volume of its own; to join the two, add --merge",
+        shown(volume),
+        shown(folder)
+    )))
+}
+
+/// Returns the files that a backend's credentials come from, as far as its URL shows them.
+fn credential_files(spec: &BackendSpec) -> Vec<PathBuf> {
+    let home = std::env::home_dir();
+    let sources = spec.local_sources();
+    let mut files = Vec::new();
+
+    for source in &sources {
+        // The value is a path, `file:PATH`, or a command with paths among its words.
+        let value = source.split_once('=').map_or("", |(_, value)| value);
+        let whole = value.strip_prefix("file:").unwrap_or(value);
+        let words = value.split([' ', '\'', '"', '=', ':', '<', ';', '|']);
+        for word in words.chain([whole]) {
+            let in_home = word.strip_prefix("~/").or_else(|| word.strip_prefix("$HOME/"));
+            files.extend(match in_home {
+                Some(rest) => home.as_ref().map(|home| home.join(rest)),
+                None => word.starts_with('/').then(|| word.into()),
+            });
+        }
+    }
+
+    if sources.is_empty() {
+        let usual = USUAL_CREDENTIALS.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
+        files.extend(usual.filter_map(|(_, place)| Some(home.as_ref()?.join(place))));
+    }
+    files.retain(|file| file.exists());
+    files
+}
+
+/// Fails if the folder holds something that is needed before it is mounted.
+pub(super) fn refuse_own_needs(folder: &Path, backends: &[BackendSpec]) -> Result<()> {
+    let mut needs = Vec::new();
+    for spec in backends {
+        let role = format!("credentials of the backend \"{}\"", spec.id);
+        let remedy = "move them out of the folder, and name that place in the backend's URL";
+        needs.extend(credential_files(spec).into_iter().map(|file| (file, role.clone(), remedy)));
+    }
+    needs.push((
+        program_path().map_err(failed)?,
+        "program".to_owned(),
+        "install cairn outside the folder, and run that copy",
+    ));
+    needs.push((
+        state_directory().map_err(failed)?.join("cairn"),
+        "record of each folder's volume".to_owned(),
+        "adopt the folders inside it one by one, or set XDG_STATE_HOME to a directory outside it",
+    ));
+
+    for (path, role, remedy) in needs {
+        if resolved(&path)?.starts_with(folder) {
+            return Err(usage(format!(
+                "the folder holds {}, the {role}, which its mount needs first\nhint: {remedy}",
+                shown(&path)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the folder can be changed, and a mount is possible where it is.
+pub(super) fn rehearse(folder: &Path) -> Result<()> {
+    if rustix::fs::access(folder, Access::WRITE_OK) == Err(Errno::ROFS) {
+        return Err(failed(format!("{} is on a read-only filesystem", shown(folder))));
+    }
+
+    let beside = folder.parent().map(mount_in);
+    let inside = || keeping_times(folder, || mount_in(folder));
+    let rehearsal = match beside {
+        Some(Ok(rehearsal)) => rehearsal,
+        _ => inside().or_else(|_| mount_in(&std::env::temp_dir())).map_err(failed)?,
+    };
+    rehearsal.map_err(|error| {
+        failed(format!(
+            "a trial mount at {} was refused, so nothing was changed: {}\nhint: a container needs \
+             CAP_SYS_ADMIN; an AppArmor profile may confine fusermount3 to /home, /mnt and /media",
+            shown(folder),
+            error.to_string().trim_end()
+        ))
+    })
+}
+
+/// Tries a mount on a temporary directory in `parent`. The outer error is that of creating it.
+fn mount_in(parent: &Path) -> io::Result<io::Result<()>> {
+    let directory = tempfile::Builder::new().prefix(".cairn-trial-").tempdir_in(parent)?.keep();
+    let mounted = crate::fuse::rehearse_mount(&directory);
+    // Nothing that another program has put there is removed.
+    Ok(mounted.and(std::fs::remove_dir(&directory)))
+}
+
+/// Runs `work`, and gives `directory` its modification time back.
+fn keeping_times<T>(directory: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let opened = File::open(directory)?;
+    let times = FileTimes::new().set_modified(opened.metadata()?.modified()?);
+    // This fails before anything has changed, if the user may not set the time.
+    opened.set_times(times)?;
+
+    let result = work();
+    opened.set_times(times).and(result)
+}
