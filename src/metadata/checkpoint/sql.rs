@@ -80,8 +80,9 @@ const DERIVED: [Derived; 2] = [
     },
 ];
 
-/// The columns by which the tables are joined.
-const KEYS: [&str; 4] = ["ino", "parent", "cid", "content"];
+/// The columns by which the tables are joined, and `state`. With an index of that, a search for the
+/// few bad copies need not look up the copies of every file.
+const KEYS: [&str; 5] = ["ino", "parent", "cid", "content", "state"];
 /// Those of them that the derived tables are built with.
 const DERIVED_KEYS: [(Table, &str); 2] = [(Table::Dentries, "parent"), (Table::Inodes, "ino")];
 /// The position of `state` in a row of `copies`.
