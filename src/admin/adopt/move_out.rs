@@ -97,7 +97,7 @@ pub(crate) fn become_cache(volume: &Path) -> Result<()> {
     Config::set_local(volume, &change).map_err(failed)
 }
 
-/// What the plain files need, besides their bytes.
+/// The disk resources that the plain files need, besides their bytes.
 #[derive(Default)]
 struct Listed {
     largest_bytes: u64,

@@ -10,8 +10,8 @@ use crate::archive::pieces::descriptor::Descriptor;
 use crate::content::parse_node;
 use crate::types::{Cid, WideCid, cid};
 
-/// Returns up to `limit` blocks that are under no root, and to which no other block links. What wraps
-/// the subtrees of a piece among the `declared` roots is no part of the tree, and does not count.
+/// Returns up to `limit` blocks that are under no root, and to which no other block links. The
+/// descriptor blocks of a piece among the `declared` roots are not part of the tree, and do not count.
 pub(super) fn find_orphans(
     block_table: &BlockTable,
     spool: &Spool,
