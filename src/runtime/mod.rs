@@ -57,6 +57,7 @@ pub(crate) use self::os::program::program_path;
 pub(crate) use self::os::space_reserve::SpaceReserve;
 pub use self::os::user::User;
 pub(crate) use self::os::user::base_directory;
+pub(crate) use self::os::{desktop, own_mount};
 pub(crate) use self::pipeline::{in_parallel, on_threads};
 pub use self::pipeline::{pipeline, side_by_side};
 pub use self::secret::{SecretSource, is_secret_name};

@@ -45,6 +45,12 @@ impl Mount {
         })
     }
 
+    /// Returns a mount of the filesystem with this `st_dev`.
+    pub fn of_device(device: u64) -> Option<Self> {
+        let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        Self::all().ok()?.into_iter().find(|mount| mount.device == device)
+    }
+
     pub fn is_cairn(&self) -> bool {
         self.filesystem == "fuse.cairn"
     }

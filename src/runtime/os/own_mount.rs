@@ -1,0 +1,199 @@
+//! System calls on a path that may lead into a mount which this process serves.
+//!
+//! A thread that waits for a FUSE reply cannot be killed once its request has been read. If the
+//! process is killed then, that thread keeps the descriptor table alive, and with it `/dev/fuse`. The
+//! kernel never ends the connection, and the mount hangs for good.
+//!
+//! So these calls run on threads with a descriptor table of their own. When the other threads exit,
+//! the device is closed, and the call fails with `ENOTCONN`. No descriptor may pass between the two
+//! tables, which is why this module takes and returns only plain data.
+
+use std::ffi::OsString;
+use std::io::{self, BufReader, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags};
+
+use super::directory::Directory;
+use crate::runtime::{Shutdown, Worker};
+
+const COPY_BYTES: usize = 1 << 20;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Leads to the thread that starts a thread for each job. Those inherit its table.
+static STARTER: Mutex<Option<SyncSender<Job>>> = Mutex::new(None);
+
+/// Gives this thread a table with only the standard streams. Before Linux 5.9 it keeps the shared one.
+#[expect(unsafe_code, reason = "neither rustix nor nix wraps close_range")]
+fn leave_descriptor_table() {
+    // SAFETY: The call closes descriptors only in this thread's new table. This thread and those that
+    // it starts run only the jobs of this module, which use no descriptor of another thread.
+    let result =
+        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+    if result != 0 {
+        let error = io::Error::last_os_error();
+        tracing::debug!(%error, "calls to the mount share the daemon's descriptors");
+    }
+}
+
+fn starter() -> io::Result<SyncSender<Job>> {
+    let mut known = STARTER.lock();
+    if let Some(sender) = &*known {
+        return Ok(sender.clone());
+    }
+
+    let (sender, jobs) = sync_channel::<Job>(0);
+    Worker::new("cairn-outside").run(move || {
+        leave_descriptor_table();
+        for job in jobs {
+            if let Err(error) = Worker::new("cairn-call").run(job) {
+                tracing::warn!(%error, "cannot start a thread for a call to the mount");
+            }
+        }
+    })?;
+    Ok(known.insert(sender).clone())
+}
+
+fn no_thread() -> io::Error {
+    io::Error::other("cannot start a thread")
+}
+
+fn start(job: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    starter()?.send(Box::new(job)).map_err(|_| no_thread())
+}
+
+fn call<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    let (sender, receiver) = sync_channel(1);
+    // The receiver outlives the job.
+    start(move || sender.send(job()).unwrap_or_default())?;
+    receiver.recv().map_err(|_| no_thread())?
+}
+
+/// Separates the tables now. That flushes the files which are open, so a daemon does it before it has
+/// any on a backend that may hang.
+pub(crate) fn prepare() -> io::Result<()> {
+    call(|| Ok(()))
+}
+
+/// An entry of a directory in a mount.
+pub(crate) struct MountedEntry {
+    pub mountpoint: PathBuf,
+    /// The path from the mountpoint. Neither a link nor another mount is followed in it.
+    pub directory: PathBuf,
+    /// The inode that `directory` must have.
+    pub directory_inode: u64,
+    pub name: OsString,
+}
+
+impl MountedEntry {
+    fn open_directory(&self) -> io::Result<OwnedFd> {
+        let root = Directory::open(&self.mountpoint)?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let directory = rustix::fs::openat2(root, &self.directory, flags, Mode::empty(), within)?;
+
+        if rustix::fs::fstat(&directory)?.st_ino != self.directory_inode {
+            return Err(io::Error::other("something else is mounted over the volume"));
+        }
+        Ok(directory)
+    }
+
+    pub fn rename(self, to: Self, flags: RenameFlags) -> io::Result<()> {
+        call(move || {
+            let old = self.open_directory()?;
+            let new = to.open_directory()?;
+            Ok(rustix::fs::renameat_with(old, &self.name, new, &to.name, flags)?)
+        })
+    }
+
+    pub fn unlink(self, flags: AtFlags) -> io::Result<()> {
+        call(move || Ok(rustix::fs::unlinkat(self.open_directory()?, &self.name, flags)?))
+    }
+
+    /// Removes a directory with everything below it.
+    pub fn remove_tree(self) -> io::Result<()> {
+        call(move || {
+            let directory = self.open_directory()?;
+            // `/proc/self` would show the other table.
+            let path = PathBuf::from(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()));
+            std::fs::remove_dir_all(path.join(&self.name))
+        })
+    }
+}
+
+/// Reads a file that the user has named, and may keep in the mount.
+pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let path = path.to_owned();
+    call(move || std::fs::read(path))
+}
+
+/// Copies between a file in a mount and a pipe whose other end the mount's daemon has.
+///
+/// `io::copy` would splice, which locks the pipe while it waits for the mount. A daemon that is killed
+/// while it waits for that lock can never exit. Trait objects keep it from seeing the descriptors.
+pub(crate) fn copy_through_memory(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<u64> {
+    io::copy(&mut BufReader::with_capacity(COPY_BYTES, from), to)
+}
+
+/// Finds out whether a mount serves requests, with at most one request under way.
+#[derive(Default)]
+pub(crate) struct MountProbe {
+    /// Is triggered when the latest request has returned.
+    returned: Mutex<Option<Shutdown>>,
+}
+
+impl MountProbe {
+    /// Returns whether a `statfs`, which no cache answers and no backend delays, returns in time.
+    pub fn responds(&self, mountpoint: &Path, timeout: Duration) -> io::Result<bool> {
+        let mut latest = self.returned.lock();
+        let returned = match latest.clone() {
+            Some(pending) if !pending.is_triggered() => pending,
+            _ => {
+                let returned = Shutdown::default();
+                let guard = TriggerOnDrop(returned.clone());
+                let mountpoint = mountpoint.to_owned();
+                start(move || {
+                    let _guard = guard;
+                    // An error is a reply too.
+                    rustix::fs::statfs(mountpoint).map(drop).unwrap_or_default();
+                })?;
+                latest.insert(returned).clone()
+            }
+        };
+
+        drop(latest);
+        Ok(returned.wait(timeout))
+    }
+}
+
+/// Also ends the wait for a job that could not start.
+struct TriggerOnDrop(Shutdown);
+
+impl Drop for TriggerOnDrop {
+    fn drop(&mut self) {
+        self.0.trigger();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_holds_no_descriptor_of_the_process() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let is_open_in = |table: &str, path: &Path| {
+            let mut links = std::fs::read_dir(table).unwrap().flatten();
+            links.any(|link| link.path().read_link().is_ok_and(|target| target == path))
+        };
+        let path = file.path().canonicalize().unwrap();
+
+        assert!(is_open_in("/proc/thread-self/fd", &path));
+        assert!(!call(move || Ok(is_open_in("/proc/thread-self/fd", &path))).unwrap());
+    }
+}
