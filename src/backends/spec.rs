@@ -173,6 +173,12 @@ impl BackendSpec {
         parse(&self.url).ok()?.disk_name()?.parse().ok()
     }
 
+    /// Returns whether `disk` is the name of this backend's disk, or an absolute path above it.
+    pub(crate) fn is_on_disk(&self, disk: &str) -> bool {
+        self.disk_name().is_some_and(|name| name.as_str() == disk)
+            || (disk.starts_with('/') && self.path().is_some_and(|path| path.starts_with(disk)))
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         self.options().is_encrypted()
     }

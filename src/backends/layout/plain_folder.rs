@@ -15,6 +15,12 @@ pub(crate) trait PlainFolder: Send + Sync {
     /// Returns the names of the files in `folder`, and none if it does not exist.
     async fn list(&self, folder: &str) -> Result<Vec<String>>;
 
+    /// Returns the names of the folders among the first `limit` entries of `folder`, which is empty or
+    /// ends with a slash.
+    async fn subfolders(&self, _folder: &str, _limit: usize) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Returns a file's length, or `None` if it does not exist.
     async fn length(&self, path: &str) -> Result<Option<u64>>;
 

@@ -50,6 +50,17 @@ impl PlainFolder for ObjectFolder {
         Ok(files.map(|entry| entry.name().to_owned()).collect())
     }
 
+    async fn subfolders(&self, folder: &str, limit: usize) -> Result<Vec<String>> {
+        let fail = |error| self.fail("list", "the folders", error);
+        let entries = self.0.small.lister(folder).await.map_err(fail)?;
+        let entries: Vec<_> = entries.take(limit).try_collect().await.map_err(fail)?;
+
+        let below = entries.iter().filter(|entry| entry.metadata().is_dir());
+        let names = below.filter_map(|entry| entry.path().strip_prefix(folder));
+        let names = names.map(|name| name.trim_matches('/')).filter(|name| !name.is_empty());
+        Ok(names.map(str::to_owned).collect())
+    }
+
     async fn length(&self, path: &str) -> Result<Option<u64>> {
         match self.0.small.stat(path).await {
             Ok(found) => Ok(Some(found.content_length())),
