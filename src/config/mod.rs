@@ -28,7 +28,9 @@ mod source;
 mod template;
 mod value;
 
-pub(crate) use self::access::{AccessConfig, MOUNT_FLAGS_KEY, RESTRICTIONS};
+pub(crate) use self::access::{
+    AccessConfig, FORMER_OWNER_KEY, FileOwner, MOUNT_FLAGS_KEY, OwnerMap, RESTRICTIONS,
+};
 pub(crate) use self::backups::sections::RestorePointsConfig;
 pub(crate) use self::email::{EmailConfig, SmtpTls};
 pub use self::error::ConfigError;

@@ -1,12 +1,16 @@
 //! `[access]`: what the files of a volume, its API tokens and the other nodes may do on this machine.
 
+mod owner_map;
+
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::owner_map::{FileOwner, OwnerMap};
 use crate::types::error::{Result, usage};
 use crate::types::printable;
 
 pub(super) const SECTION: &str = "access";
 pub(crate) const MOUNT_FLAGS_KEY: &str = "access.mount_flags";
+pub(crate) const FORMER_OWNER_KEY: &str = "access.former_owner";
 /// The flags that `mount_flags` can have.
 pub(crate) const RESTRICTIONS: [&str; 3] = ["nosuid", "nodev", "noexec"];
 const NO_FLAGS: &str = "none";
@@ -15,6 +19,7 @@ const NO_FLAGS: &str = "none";
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct AccessConfig {
     mount_flags: String,
+    former_owner: String,
     http_sources: Vec<String>,
     pub trust_network: bool,
 }
@@ -36,6 +41,10 @@ impl AccessConfig {
         Some(RESTRICTIONS.into_iter().filter(is_set).collect())
     }
 
+    pub fn owner_map(&self) -> OwnerMap {
+        FileOwner::parse(&self.former_owner).map(OwnerMap::to_this_user).unwrap_or_default()
+    }
+
     /// Returns whether an HTTP client may give a backend the `setting`, in the form `KEY=VALUE`.
     pub fn allows_source(&self, setting: &str) -> bool {
         self.http_sources.iter().any(|pattern| match pattern.strip_suffix('*') {
@@ -46,6 +55,13 @@ impl AccessConfig {
     }
 
     pub(super) fn check(&self) -> Result<()> {
+        if !self.former_owner.is_empty() && FileOwner::parse(&self.former_owner).is_none() {
+            return Err(usage(format!(
+                "{FORMER_OWNER_KEY}: `{}` is not a user id and a group id, such as 1000:1000",
+                printable(&self.former_owner)
+            )));
+        }
+
         let is_known = |word: &&str| {
             RESTRICTIONS.iter().chain(&[NO_FLAGS]).any(|flag| word.eq_ignore_ascii_case(flag))
         };
