@@ -70,6 +70,8 @@ const UNSAFE: &[&str] = &[
     "src/runtime/os/heap.rs",
     // Calls fcntl(2) for leases, which neither rustix nor nix wraps.
     "src/runtime/os/lease.rs",
+    // Calls close_range(2), which neither rustix nor nix wraps.
+    "src/runtime/os/own_mount.rs",
     // Calls sync_file_range(2), which neither rustix nor nix wraps.
     "src/runtime/writeback.rs",
     // Calls the vector kernels after it has detected their instructions.

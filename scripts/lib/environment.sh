@@ -40,3 +40,5 @@ fi
 target=$(realpath -ms "${CARGO_TARGET_DIR:-target}")
 # CI builds once, and its instruction counts must not depend on earlier builds.
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
+# The alarms of the tests must not reach a developer's desktop.
+export DBUS_SESSION_BUS_ADDRESS=disabled:

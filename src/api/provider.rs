@@ -90,6 +90,8 @@ pub struct Provider {
     pub(super) auth: Arc<Auth>,
     pub(super) backup_keys: BackupKeys,
     pub(super) site: Site,
+    /// The mountpoint, or else the volume directory, by which the pages name the volume.
+    pub(super) folder: Option<PathBuf>,
     pub(super) requests: Semaphore,
     commands: Arc<Semaphore>,
     pub(super) jobs: Jobs,
@@ -130,6 +132,7 @@ impl Provider {
             auth,
             backup_keys: BackupKeys::default(),
             site,
+            folder: None,
             requests,
             commands,
             jobs: Jobs::default(),
@@ -141,6 +144,10 @@ impl Provider {
             rate_limiter,
             status: ResponseCache::default(),
         }
+    }
+
+    pub(crate) fn for_folder(self, folder: PathBuf) -> Self {
+        Self { folder: Some(folder), ..self }
     }
 
     /// Runs a command and returns its response, as `cairn --json` prints it.

@@ -27,6 +27,7 @@ use crate::protocol::socket::{send, send_within};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{Suggestion, printable};
 use crate::volume::identity::{Identity, Lock, default_volume};
+use crate::volume::mountpoint::beside::moved_with;
 use crate::volume::mountpoint::memory::remembered;
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::open::blame_damaged_metadata;
@@ -48,12 +49,19 @@ fn fuse_mounts() -> Vec<MountEntry> {
         // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
         let is_fuse = matches!(mount.filesystem.as_str(), "fuse" | "fuse.cairn");
         (is_fuse && mount.source.is_absolute()).then(|| MountEntry {
+            volume: moved_with(&mount.point, &mount.source).unwrap_or(mount.source),
             mountpoint: mount.point,
             root: from_root(&mount.root),
-            volume: mount.source,
         })
     };
     crate::runtime::Mount::all().unwrap_or_default().into_iter().filter_map(entry).collect()
+}
+
+/// Returns where the mounted volume that was at `volume` is now.
+pub(super) fn present_volume(volume: PathBuf) -> PathBuf {
+    let mounts = crate::runtime::Mount::all().unwrap_or_default();
+    let mount = mounts.iter().find(|mount| mount.source == volume);
+    mount.and_then(|mount| moved_with(&mount.point, &volume)).unwrap_or(volume)
 }
 
 /// Returns all Cairn mounts, including bind mounts.
@@ -82,14 +90,12 @@ fn not_permitted(path: &Path) -> Option<Error> {
 /// Returns the error for a mountpoint whose volume is not mounted.
 fn not_mounted(path: &Path) -> Option<Error> {
     let volume = remembered(path).filter(|volume| Identity::exists(volume))?;
-    let moving =
-        Transition::Adopting.refuse(&volume).and_then(|()| Transition::Left.refuse(&volume));
     let mount = Suggestion::cairn("mount").path(path.canonicalize().ok()?).on(&volume);
-    let reason = match moving {
-        Ok(()) => format!("\nhint: mount its volume with {mount}, or name it with --volume DIR"),
+    let reason = match Transition::refuse_any(&volume) {
+        Ok(()) => format!("\nhint: mount it with {mount}, or name its volume with --volume DIR"),
         Err(refusal) => format!(": {refusal}"),
     };
-    let text = format!("{} is not in a cairn mount{reason}", printable(&path.to_string_lossy()));
+    let text = format!("{} is not mounted{reason}", printable(&path.to_string_lossy()));
     Some(not_found(text))
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::runtime::Worker;
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Error, ErrorCode, Result, failed};
 
 pub(super) fn exit_code(code: ErrorCode) -> u8 {
     match code {
@@ -23,29 +23,35 @@ pub(super) fn finish(failure: &Error) -> ExitCode {
     ExitCode::from(exit_code(failure.code))
 }
 
-/// Returns a flag that is set on SIGINT or SIGTERM. After this call, those signals do not terminate
-/// the process.
-pub(super) fn termination_flag() -> Result<Arc<AtomicBool>> {
+/// Calls `handle` with the number of each SIGINT and SIGTERM. After this call, those signals do not
+/// terminate the process.
+pub(super) fn on_termination(mut handle: impl FnMut(i32) + Send + 'static) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    let failed = |error: std::io::Error| Error::new(ErrorCode::Failed, error.to_string());
-    let terminated = Arc::<AtomicBool>::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
-    let (mut interrupt, mut terminate) = {
-        let _inside = runtime.enter();
-        let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        (interrupt, signal(SignalKind::terminate()).map_err(failed)?)
-    };
-    let flag = Arc::clone(&terminated);
+
+    let inside = runtime.enter();
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    drop(inside);
+
     let wait = move || {
-        runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-        });
-        flag.store(true, Ordering::Release);
+        loop {
+            handle(runtime.block_on(async {
+                tokio::select! {
+                    _ = interrupt.recv() => libc::SIGINT,
+                    _ = terminate.recv() => libc::SIGTERM,
+                }
+            }));
+        }
     };
-    Worker::new("cairn-signals").run(wait).map_err(failed)?;
+    Worker::new("cairn-signals").run(wait).map_err(failed)
+}
+
+/// Returns a flag that is set on SIGINT or SIGTERM, instead of terminating the process.
+pub(super) fn termination_flag() -> Result<Arc<AtomicBool>> {
+    let terminated = Arc::<AtomicBool>::default();
+    let flag = Arc::clone(&terminated);
+    on_termination(move |_| flag.store(true, Ordering::Release))?;
     Ok(terminated)
 }

@@ -15,6 +15,7 @@ mod client;
 mod doctor;
 mod entry;
 mod exit;
+mod folders;
 mod help;
 mod http;
 mod key;

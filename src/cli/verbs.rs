@@ -96,7 +96,7 @@ pub(super) enum Verb {
     },
     /// Show whether the data is safe, and what to do next.
     #[command(
-        after_help = "Examples:\n  cairn status ~/data\n  cairn status --volume ~/volume --json\n  cairn status ~/data --check     (for monitoring)"
+        after_help = "Examples:\n  cairn status ~/data\n  cairn status --all\n  cairn status --volume ~/volume --json\n  cairn status ~/data --check     (for monitoring)"
     )]
     Status {
         #[command(flatten)]
@@ -104,7 +104,10 @@ pub(super) enum Verb {
         /// Exit with 4 unless the state is ok; with 6 if fenced, in conflict, or files are unreadable.
         #[arg(long)]
         check: bool,
-        /// List every backend, alarm and warning, and add the checkpoint, memory and cost.
+        /// Show a line for each of your folders, also for an adopted one that is not mounted.
+        #[arg(long, short, conflicts_with_all = ["mountpoint", "verbose"])]
+        all: bool,
+        /// List every backend, alarm and warning, and add the policy, pins, checkpoint and cost.
         #[arg(long, short)]
         verbose: bool,
     },
@@ -298,7 +301,7 @@ pub(super) enum Verb {
     Gateway(GatewayArguments),
     /// Print a sign-in link for the dashboard of a mount.
     #[command(
-        after_help = "Example:\n  cairn open ~/data\n\nThe URL signs in one browser and expires after five minutes. The dashboard must be enabled: use `cairn mount --http 127.0.0.1:7182`, or set http.listen in cairn.toml."
+        after_help = "Example:\n  cairn open ~/data\n\nThe URL signs in one browser and expires after five minutes. If no dashboard is running, one starts on a free port of 127.0.0.1 until the unmount. For a fixed address, use `cairn mount --http 127.0.0.1:7182`, or set http.listen in cairn.toml."
     )]
     Open {
         #[command(flatten)]
@@ -383,7 +386,13 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Umount { target, timeout, force, volume } => {
             super::mount::unmount::umount(target, volume, timeout, force, &output)
         }
-        Verb::Status { target, check, verbose } => {
+        Verb::Status { target, all: true, .. } if target.volume.is_some() => {
+            Err(usage("--all and --volume exclude each other".to_owned()))
+        }
+        Verb::Status { check, all: true, .. } => {
+            super::status::folders::status_of_all(check, &output)
+        }
+        Verb::Status { target, check, verbose, all: false } => {
             super::status::command::status(target, check, verbose, &output)
         }
         Verb::Info { path, volume } => super::status::info::info(&path, volume, &output),

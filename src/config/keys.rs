@@ -390,6 +390,14 @@ pub(super) const KEYS: &[Key] = &[
     .owner_only(),
     Key::new(
         "access",
+        "former_owner",
+        Text,
+        "The `UID:GID` whose files a mount shows as those of its user, unless that is root. \
+         `cairn recover --map-owner` sets it.",
+    )
+    .owner_only(),
+    Key::new(
+        "access",
         "http_sources",
         List,
         "Sources of credentials that HTTP clients may give to any backend, such as \

@@ -48,7 +48,7 @@ fn tables() -> String {
             let is_live = Upkeep::has(&key.full_name())
                 || *kind == Kind::Policy
                 || *section == "backup"
-                || *section == "access" && *name != "mount_flags";
+                || *section == "access" && !matches!(*name, "mount_flags" | "former_owner");
             let applies = if is_live { "now" } else { "next mount" };
             let (variable, kind) = (key.variable(), type_name(*kind));
             writeln!(

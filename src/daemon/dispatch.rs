@@ -67,6 +67,7 @@ impl DaemonState {
             PromoteNode::NAME => return message.serve(|request| self.member()?.promote(request)),
             LeaveCluster::NAME => return message.serve(|request| self.member()?.remove(request)),
             AwaitLatest::NAME => return message.serve(|AwaitLatest {}| self.await_latest()),
+            GetStatus::NAME => self.check_mount()?,
             _ => {}
         }
         let volume = self.volume()?;

@@ -21,8 +21,8 @@ use crate::protocol::handler::Handler;
 use crate::protocol::operations::daemon::{DashboardUrl, ServerStopped, SignInUrl};
 use crate::protocol::request::Sink;
 use crate::runtime::{Shutdown, User, Worker};
-use crate::types::Timestamp;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use crate::types::{Timestamp, named_path};
 use crate::volume::{Volume, record_event};
 
 /// How long to wait for a listen address that is in use.
@@ -124,7 +124,8 @@ fn listen_at(
         files,
         volume.dir.join("uploads"),
     );
-    let app = api::router(Arc::new(provider));
+    let folder = daemon_state.mountpoint.as_ref().unwrap_or(&volume.dir);
+    let app = api::router(Arc::new(provider.for_folder(named_path(folder))));
     let (sender, receiver) = sync_channel(1);
     let (until, ended, options) = (Arc::clone(daemon_state), ended.clone(), serve.clone());
     let serving = move || {
@@ -254,14 +255,29 @@ impl DaemonState {
         Ok(ServerStopped { ended: is_closed.then(|| "the volume was unmounted".into()) })
     }
 
+    /// Returns the URL of a dashboard on a free port of the loopback interface. The first call starts
+    /// it, and it runs until the unmount.
+    fn url_on_demand(&self) -> Result<String> {
+        if self.mountpoint.is_none() {
+            return Err(usage("the volume is not mounted")
+                .with_hint("mount it, or run `cairn serve --http 127.0.0.1:7182`"));
+        }
+        let mut known = self.url_on_demand.lock();
+        if let Some(url) = &*known {
+            return Ok(url.clone());
+        }
+
+        let daemon_state =
+            self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
+        let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let (_, url) = listen_at(&daemon_state, &self.volume()?, listen, &Shutdown::default())?;
+        Ok(known.insert(url).clone())
+    }
+
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
     pub(super) fn sign_in_url(&self) -> Result<SignInUrl> {
-        let url = self.url.lock().clone().ok_or_else(|| {
-            usage(
-                "the dashboard is not running; run `cairn serve --http 127.0.0.1:7182`, or mount \
-                 with --http or with http.listen in cairn.toml (`cairn config path`)",
-            )
-        })?;
+        let served = self.url.lock().clone();
+        let url = served.map_or_else(|| self.url_on_demand(), Ok)?;
         let once = self.auth.offer()?;
         let address = format!("{url}/sign-in?once={}", once.expose());
         Ok(SignInUrl { url: address, lasts_s: SIGN_IN.as_secs() })

@@ -13,6 +13,7 @@
 //! volume when its role changes (`sessions`), and forwards some requests (`placement`).
 
 pub(crate) mod cluster;
+mod desktop;
 mod dispatch;
 mod follow;
 mod gateway;

@@ -14,12 +14,13 @@ use super::service_manager::ServiceManager;
 use super::sessions::{Sessions, start_workers};
 use super::state::DaemonState;
 use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
-use super::{http, tail};
+use super::{desktop, http, tail};
 use crate::api;
+use crate::config::Settings;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::runtime::{Shutdown, Worker, failpoint, raise_descriptor_limit};
+use crate::runtime::{Shutdown, Worker, failpoint, own_mount, raise_descriptor_limit};
 use crate::types::error::{Error, Failure, Result, failed, usage};
 use crate::types::named_path;
 use crate::vfs::ActiveVfs;
@@ -62,6 +63,14 @@ pub(crate) enum Sharing {
     /// Another machine writes. The backends are read at this interval, if it is not the default.
     Follow(Option<Duration>),
     Cluster(Box<ClusterOptions>),
+}
+
+/// The program that a daemon is a part of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Host {
+    Program,
+    /// Another program, which decides what its users and its service manager hear.
+    Library,
 }
 
 /// An open volume and the services that run on it.
@@ -190,27 +199,17 @@ impl Daemon {
 /// # Errors
 /// Fails if the volume cannot be opened, mounted or closed.
 pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
-    Ok(serve_mount(
-        request,
-        &StartOptions::of(&request.mode),
-        &Sharing::None,
-        ServiceManager::None,
-    )?)
+    Ok(serve_mount(request, &StartOptions::of(&request.mode), &Sharing::None, Host::Library)?)
 }
 
 /// Like [`run_mount`], for the `cairn` program: with a choice of how to treat other owners, and
-/// with notifications to systemd if the mount is in the foreground.
+/// with notifications to the desktop and to systemd.
 pub(crate) fn run_mount_with(
     request: &MountRequest,
     start: &StartOptions,
     sharing: &Sharing,
 ) -> Result<()> {
-    let manager = if request.ready.is_none() {
-        ServiceManager::FromEnvironment
-    } else {
-        ServiceManager::None
-    };
-    serve_mount(request, start, sharing, manager)
+    serve_mount(request, start, sharing, Host::Program)
 }
 
 /// Joins the cluster, if there is one, and mounts the volume.
@@ -250,6 +249,10 @@ fn mount(
         }
         _ => {}
     }
+    let is_writer = !options.read_only && matches!(sharing, Sharing::None);
+    if is_writer && AdoptedFolder::of_volume(&volume.dir).is_some() {
+        volume.namespace.facts.note_adoption().map_err(failed)?;
+    }
     let mut kept = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
     if daemon.cluster.as_ref().is_some_and(ClusterService::admits_strangers) {
         kept.extend(["nosuid", "nodev"]);
@@ -258,28 +261,38 @@ fn mount(
     let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
 
     if !options.read_only && volume.namespace.facts.is_adopted().map_err(failed)? {
-        close_mountpoint(&volume, &request.mountpoint, &daemon.stop_signal);
+        let is_its_folder = close_mountpoint(&volume, &request.mountpoint, &daemon.stop_signal);
+        if is_writer && is_its_folder {
+            // The folder no longer holds what an earlier `cairn leave` put there.
+            volume.namespace.facts.note_departure(None).map_err(failed)?;
+        }
     }
-    fuse::mount_active(&active, forwarding, &request.mountpoint, &options).map_err(failed)
+    let owners = Settings::load(&volume.dir).map_err(usage)?.access.owner_map();
+    fuse::mount_active(&active, forwarding, &request.mountpoint, &options, owners).map_err(failed)
 }
 
 /// Closes the directory that the mount of an adopted folder covers, and watches it. The mount works
-/// without that, as on a filesystem that has no modes.
-fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) {
+/// without that, as on a filesystem that has no modes. Returns whether it is the volume's folder.
+fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) -> bool {
     let watch =
         |covered| HiddenFiles::watch(volume.dir.clone(), covered, stop_signal.triggered.clone());
     let closed = AdoptedFolder::close_for_mount(&volume.dir, mountpoint);
     if let Err(error) = closed.and_then(|covered| covered.map_or(Ok(()), watch)) {
         tracing::warn!(%error, "cannot close the mountpoint, so it looks empty while unmounted");
     }
+    AdoptedFolder::of_volume(&volume.dir).is_some_and(|folder| folder.is_at(mountpoint))
 }
 
 fn serve_mount(
     request: &MountRequest,
     start: &StartOptions,
     sharing: &Sharing,
-    manager: ServiceManager,
+    host: Host,
 ) -> Result<()> {
+    let is_service = host == Host::Program && request.ready.is_none();
+    let manager = if is_service { ServiceManager::FromEnvironment } else { ServiceManager::None };
+    own_mount::prepare().map_err(failed)?;
+
     let mountpoint = Some(request.mountpoint.clone());
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
     let mut start = start.clone();
@@ -329,6 +342,11 @@ fn serve_mount(
         }
     }
     manager.ready(&daemon.state, &request.mountpoint);
+    if host == Host::Program
+        && let Err(error) = desktop::start(&daemon.state, &request.volume, &request.mountpoint)
+    {
+        tracing::warn!(%error, "cannot show alarms on the desktop");
+    }
     let is_unmounted = wait_for_end(session, &daemon.stop_signal)?;
     manager.stopping();
     if is_unmounted {

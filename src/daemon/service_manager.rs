@@ -1,6 +1,7 @@
-//! Reports the state of a foreground mount to systemd (`Type=notify`).
+//! Reports the state of a foreground mount to systemd (`Type=notify`), and feeds its watchdog.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
@@ -9,12 +10,14 @@ use super::state::DaemonState;
 use crate::admin::status::report::status_json;
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::request::decode;
-use crate::runtime::Worker;
+use crate::runtime::{Shutdown, Worker};
 use crate::types::printable;
 use crate::volume::Volume;
 
 /// How often the line that `systemctl status` shows is brought up to date.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of reports within the watchdog's time limit.
+const WATCHDOG_REPORTS: u32 = 4;
 
 fn describe(volume: &Volume) -> String {
     match decode::<VolumeStatus>(status_json(volume)) {
@@ -35,13 +38,15 @@ pub(super) enum ServiceManager {
 
 impl ServiceManager {
     /// Reports that the files are accessible, and from then on each change of the volume's state.
-    pub fn ready(self, state: &DaemonState, mountpoint: &Path) {
+    pub fn ready(self, state: &Arc<DaemonState>, mountpoint: &Path) {
         if matches!(self, Self::None) || std::env::var_os("NOTIFY_SOCKET").is_none() {
             return;
         }
         // A line break would start another assignment.
         let mounted = format!("Mounted at {}", printable(&mountpoint.to_string_lossy()));
         self.notify(&[NotifyState::Ready, NotifyState::Status(&mounted)]);
+        self.start_watchdog(state);
+
         let volume = state.volume_ref();
         let stop = state.stop_signal.triggered.clone();
         let started = Worker::new("cairn-notify").run(move || {
@@ -63,6 +68,30 @@ impl ServiceManager {
         });
         if let Err(error) = started {
             tracing::warn!(%error, "cannot report the volume's state to the service manager");
+        }
+    }
+
+    /// Reports that the daemon is alive for as long as its mount responds. That needs no backend, so
+    /// a slow one cannot get the daemon killed.
+    fn start_watchdog(self, state: &Arc<DaemonState>) {
+        let Some(limit) = sd_notify::watchdog_enabled() else { return };
+        let state = Arc::clone(state);
+        let feed = move || {
+            loop {
+                // The unit has a time limit of its own for stopping.
+                let is_stopping = state.stop_signal.triggered.is_triggered();
+                match if is_stopping { Ok(()) } else { state.check_mount() } {
+                    Ok(()) => self.notify(&[NotifyState::Watchdog]),
+                    Err(error) => tracing::error!("{}", error.problem()),
+                }
+                if Shutdown::default().wait(limit / WATCHDOG_REPORTS) {
+                    return;
+                }
+            }
+        };
+
+        if let Err(error) = Worker::new("cairn-watchdog").run(feed) {
+            tracing::error!(%error, "cannot report to the service manager's watchdog");
         }
     }
 

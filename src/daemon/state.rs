@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -12,10 +13,14 @@ use super::stop_signal::StopSignal;
 use crate::admin::files::names::NameEditor;
 use crate::admin::sql::SqlRunner;
 use crate::api::Auth;
-use crate::types::error::{Result, busy};
+use crate::runtime::own_mount::MountProbe;
+use crate::types::error::{Result, busy, failed};
+use crate::types::printable;
 use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
+/// How long the mount may take to answer a request that needs no backend.
+const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// Refers to a daemon's current volume without keeping it open.
 #[derive(Clone)]
@@ -38,6 +43,7 @@ pub(crate) struct DaemonState {
     pub node: OnceLock<Arc<Node>>,
     /// `None` if the volume is not mounted.
     pub mountpoint: Option<PathBuf>,
+    mount_probe: MountProbe,
     /// Triggered by an unmount.
     pub stop_signal: StopSignal,
     /// Number of clients following the event log.
@@ -48,6 +54,8 @@ pub(crate) struct DaemonState {
     pub auth: Arc<Auth>,
     /// URL of the dashboard, while it is being served.
     pub url: Mutex<Option<String>>,
+    /// URL of the dashboard that `cairn open` has started, because none was being served.
+    pub url_on_demand: Mutex<Option<String>>,
     /// Changes directory entries that the kernel may have cached.
     pub name_editor: Arc<NameEditor>,
     /// Requests of the Pinning Service API.
@@ -74,11 +82,13 @@ impl DaemonState {
             volume: Arc::new(Mutex::new(Some(Arc::clone(volume)))),
             node: OnceLock::new(),
             mountpoint,
+            mount_probe: MountProbe::default(),
             stop_signal,
             followers: AtomicUsize::new(0),
             gateways: AtomicUsize::new(0),
             auth: Arc::new(Auth::new(&volume.dir, Arc::clone(&volume.clock))),
             url: Mutex::new(None),
+            url_on_demand: Mutex::new(None),
         })
     }
 
@@ -89,6 +99,27 @@ impl DaemonState {
     /// Returns this mount's node, while it is a member of a cluster.
     pub fn node(&self) -> Option<&Arc<Node>> {
         self.node.get().filter(|node| !node.has_left())
+    }
+
+    /// Fails if the mount does not serve requests.
+    pub fn check_mount(&self) -> Result<()> {
+        let Some(mountpoint) = &self.mountpoint else { return Ok(()) };
+        // Such a mount waits for the leader, which is no fault of this daemon.
+        let forwards = self.node.get().is_some_and(|node| node.forwards_writes());
+        if forwards || self.mount_probe.responds(mountpoint, HUNG_AFTER).map_err(failed)? {
+            return Ok(());
+        }
+
+        let problem = format!(
+            "the mount at {} has not responded for {} s",
+            printable(&mountpoint.to_string_lossy()),
+            HUNG_AFTER.as_secs()
+        );
+        Err(failed(problem).with_hint(format!(
+            "check the volume's disk with `dmesg`; if that works, end the daemon with `kill -9 {}`, \
+             and mount again",
+            std::process::id()
+        )))
     }
 
     /// Returns the open volume.

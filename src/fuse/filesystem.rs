@@ -19,11 +19,12 @@ use super::busy_poll::BusyPoll;
 use super::decode::{caller, create_options, name, new_node, open_options, position, rename_mode};
 use super::ioctl::Ioctl;
 use super::locks::{decode_lock, send_conflict};
+use super::owners::Owners;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
     GENERATION, NEGATIVE_ENTRY, Reply, attributes, file_type, kind_of_mode, open_flags,
-    send_attributes, send_created, send_empty, send_entry, send_statfs, send_xattr, set_time,
+    send_attributes, send_empty, send_entry, send_statfs, send_xattr, set_time,
 };
 use super::requests::{Call, Requests, timed};
 use crate::metadata::{InodeFlags, NewNode};
@@ -46,6 +47,7 @@ pub(super) struct CairnFs {
     pub busy_poll: Arc<BusyPoll>,
     pub readdirplus: ReaddirplusHeuristic,
     pub passthrough: Option<Passthrough>,
+    pub owners: Owners,
 }
 
 impl CairnFs {
@@ -145,8 +147,9 @@ impl Filesystem for CairnFs {
     fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
         let _guard = self.busy_poll.enter(request.pid());
         let call = Call::new("lookup", request);
-        let send = |reply: ReplyEntry, found| match found {
-            Lookup::Found(entry) => send_entry(reply, entry),
+        let owners = self.owners;
+        let send = move |reply: ReplyEntry, found| match found {
+            Lookup::Found(entry) => send_entry(reply, owners.shown(entry)),
             Lookup::Absent(lease) => reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION),
         };
         let response = self.fs.lookup(Ino(parent.0), wanted.as_bytes());
@@ -167,7 +170,7 @@ impl Filesystem for CairnFs {
 
     fn getattr(&self, request: &Request, ino: INodeNo, file: Option<FileHandle>, reply: ReplyAttr) {
         let is_for_read = file.is_some() && self.fs.is_shared();
-        self.serve("getattr", request, reply, send_attributes, || {
+        self.serve("getattr", request, reply, self.owners.sending(send_attributes), || {
             Ok(if is_for_read { self.fs.revalidate(Ino(ino.0)) } else { self.stat(ino) })
         });
     }
@@ -187,7 +190,7 @@ impl Filesystem for CairnFs {
             extended.btime = Some(attr.crtime);
             reply.statx(&entry.times.attributes, &extended);
         };
-        self.serve("getattr", request, reply, send, || Ok(self.stat(ino)));
+        self.serve("getattr", request, reply, self.owners.sending(send), || Ok(self.stat(ino)));
     }
 
     fn setattr(
@@ -216,8 +219,10 @@ impl Filesystem for CairnFs {
         let is_empty =
             mode.or(uid).or(gid).is_none() && size.is_none() && atime.or(mtime).is_none();
         let no_privileges = is_empty || (size.is_some() && kill_suid_gid);
+        let uid = uid.map(|uid| self.owners.0.stored_uid(uid));
+        let gid = gid.map(|gid| self.owners.0.stored_gid(gid));
         let set = SetAttr { mode, uid, gid, size, handle, atime, mtime, no_privileges };
-        self.serve("setattr", request, reply, send_attributes, || {
+        self.serve("setattr", request, reply, self.owners.sending(send_attributes), || {
             Ok(self.fs.set_attributes(Ino(ino.0), set))
         });
     }
@@ -238,8 +243,13 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.serve("create", request, reply, send_entry, || {
-            let node = new_node(kind_of_mode(mode).ok_or(Errno::EINVAL)?, mode, umask, owner);
+        self.serve("create", request, reply, self.owners.sending(send_entry), || {
+            let node = new_node(
+                kind_of_mode(mode).ok_or(Errno::EINVAL)?,
+                mode,
+                umask,
+                self.owners.stored(owner),
+            );
             Ok(self.fs.make(Ino(parent.0), &name(wanted)?, NewNode { rdev, ..node }))
         });
     }
@@ -254,8 +264,8 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.serve("create", request, reply, send_entry, || {
-            let node = new_node(FileKind::Directory, mode, umask, owner);
+        self.serve("create", request, reply, self.owners.sending(send_entry), || {
+            let node = new_node(FileKind::Directory, mode, umask, self.owners.stored(owner));
             Ok(self.fs.make(Ino(parent.0), &name(wanted)?, node))
         });
     }
@@ -269,9 +279,12 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.serve("create", request, reply, send_entry, || {
+        self.serve("create", request, reply, self.owners.sending(send_entry), || {
             let target = target.as_os_str().as_bytes().to_vec();
-            let node = NewNode { target, ..new_node(FileKind::Symlink, 0o777, 0, owner) };
+            let node = NewNode {
+                target,
+                ..new_node(FileKind::Symlink, 0o777, 0, self.owners.stored(owner))
+            };
             Ok(self.fs.make(Ino(parent.0), &name(wanted)?, node))
         });
     }
@@ -300,7 +313,7 @@ impl Filesystem for CairnFs {
         reply: ReplyEmpty,
     ) {
         self.serve("rename", request, reply, send_empty, || {
-            let mode = rename_mode(flags, owner)?;
+            let mode = rename_mode(flags, owner.map(|owner| self.owners.stored(owner)))?;
             Ok(self.fs.rename(Ino(parent.0), name(old)?, Ino(new_parent.0), name(new)?, mode))
         });
     }
@@ -313,7 +326,7 @@ impl Filesystem for CairnFs {
         wanted: &OsStr,
         reply: ReplyEntry,
     ) {
-        self.serve("link", request, reply, send_entry, || {
+        self.serve("link", request, reply, self.owners.sending(send_entry), || {
             Ok(self.fs.link(Ino(ino.0), Ino(parent.0), name(wanted)?))
         });
     }
@@ -344,8 +357,8 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.serve("create", request, reply, send_created, || {
-            let node = new_node(FileKind::File, mode, umask, owner);
+        self.serve("create", request, reply, self.owners.sending_created(), || {
+            let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
             Ok(self.fs.create(
                 Ino(parent.0),
                 &name(wanted)?,
@@ -367,8 +380,8 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.serve("create", request, reply, send_created, || {
-            let node = new_node(FileKind::File, mode, umask, owner);
+        self.serve("create", request, reply, self.owners.sending_created(), || {
+            let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
             let is_linkable = flags & libc::O_EXCL == 0;
             Ok(self.fs.create_unnamed(Ino(parent.0), node, create_options(flags), is_linkable))
         });
@@ -523,6 +536,7 @@ impl Filesystem for CairnFs {
                 return true;
             }
             let Some(found) = self.active.listed_entry(Ino(ino.0), &entry) else { return false };
+            let found = self.owners.shown(found);
             let wanted = OsStr::from_bytes(&entry.name);
             let attr = attributes(&found);
             let ttl = &found.times.entry;

@@ -11,6 +11,7 @@ mod decode;
 mod filesystem;
 mod ioctl;
 mod locks;
+mod owners;
 mod passthrough;
 mod readdirplus;
 mod rehearsal;
@@ -19,6 +20,7 @@ mod requests;
 mod restrictions;
 mod root_mount;
 mod session;
+mod stuck;
 mod thread_pool;
 
 pub(crate) use self::rehearsal::rehearse_mount;

@@ -12,9 +12,11 @@ use rustix::mount::UnmountFlags;
 
 use super::busy_poll::BusyPoll;
 use super::filesystem::CairnFs;
+use super::owners::Owners;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
+use crate::config::OwnerMap;
 use crate::runtime::Reopened;
 use crate::types::Ino;
 use crate::vfs::forward::ForwardingVfs;
@@ -107,8 +109,19 @@ fn failed(mountpoint: &Path, reason: impl Into<String>) -> MountError {
 /// point fails with `ENOTCONN`.
 ///
 /// # Errors
-/// Returns a [`MountError`] if the mount cannot be detached.
+/// Returns a [`MountError`] if the mount hangs, or cannot be detached.
 pub fn clear_dead(mountpoint: &Path) -> Result<(), MountError> {
+    super::stuck::abort_if_stuck(mountpoint).map_err(|error| {
+        let advice = "run `umount -f` on it as root";
+        failed(mountpoint, format!("its daemon was killed, but cannot exit ({error}); {advice}"))
+    })?;
+
+    if super::stuck::is_hung(mountpoint) {
+        let seconds = super::stuck::RESPONSE_TIMEOUT.as_secs();
+        let advice = "`cairn status` names its daemon";
+        return Err(failed(mountpoint, format!("it has not responded for {seconds} s; {advice}")));
+    }
+
     // Use `statfs`, because a dead mount's attributes may still be cached.
     if matches!(rustix::fs::statfs(mountpoint), Err(Errno::NOTCONN)) {
         tracing::warn!(mountpoint = %mountpoint.display(), "unmounting a dead mount");
@@ -192,6 +205,7 @@ pub fn mount(
         None,
         mountpoint,
         options,
+        OwnerMap::default(),
     )
 }
 
@@ -201,6 +215,7 @@ pub(crate) fn mount_active(
     forwarding: Option<Arc<ForwardingVfs>>,
     mountpoint: &Path,
     options: &MountOptions,
+    owners: OwnerMap,
 ) -> Result<Session, MountError> {
     check(mountpoint)?;
     let vfs = Arc::clone(&active.get());
@@ -226,6 +241,7 @@ pub(crate) fn mount_active(
         readdirplus: ReaddirplusHeuristic::default(),
         // A file that another machine writes is not immutable.
         passthrough: (options.passthrough && !fs.is_shared()).then(Passthrough::new),
+        owners: Owners(owners),
     };
     let spawn = move |session: fuser::Session<CairnFs>| {
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);

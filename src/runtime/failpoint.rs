@@ -148,6 +148,7 @@ pub const NAMES: &[&str] = &[
     "adopt.remembered",
     "adopt.configured",
     "adopt.begun",
+    "readopt.cleared",
     "adopt.committed",
     "adopt.copied",
     "adopt.protected",

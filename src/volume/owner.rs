@@ -3,7 +3,8 @@
 //! Whoever can change a volume's directory chooses the commands that its process runs, and the files
 //! that it writes. So a process uses only a volume of its own user, or of root. The owner is that of
 //! the opened directory. If another user could replace that, root keeps it open and uses a path
-//! through the descriptor, so that the decision stays true.
+//! through the descriptor, so that the decision stays true. So does every user for a volume that a
+//! rename above its folder would take along.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 
 use super::identity::{Identity, not_a_volume};
+use super::mountpoint::beside::is_beside_folder;
 use crate::runtime::{Directory, Mount, is_replaceable};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, named_path, pin_directory, printable};
@@ -48,8 +50,7 @@ fn cannot_open(dir: &Path, error: io::Error) -> Error {
 /// Returns the user who has mounted the FUSE filesystem on `device`. It shows whichever owners that
 /// user likes.
 fn fuse_user(device: u64) -> Option<u32> {
-    let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    let mount = Mount::all().ok()?.into_iter().find(|mount| mount.device == device)?;
+    let mount = Mount::of_device(device)?;
     mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != 0)
 }
 
@@ -100,11 +101,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
             Suggestion::program("chown -R").arg(caller).path(dir)
         )));
     }
-    if caller != 0 {
-        return Ok(Ownership::Own(dir.to_owned()));
-    }
-
-    if found.st_mode & 0o022 != 0 && Identity::exists(&directory.itself()) {
+    if caller == 0 && found.st_mode & 0o022 != 0 && Identity::exists(&directory.itself()) {
         return Err(usage(format!(
             "other users can write to the volume {}, and could make root run any command\n\
              hint: check its cairn.toml, and run {}; if its filesystem has no permissions, mount \
@@ -113,7 +110,9 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
             Suggestion::program("chmod 700").path(dir)
         )));
     }
-    if !is_replaceable(dir) {
+
+    let may_move = is_beside_folder(dir) || caller == 0 && is_replaceable(dir);
+    if !may_move {
         return Ok(Ownership::Own(dir.to_owned()));
     }
     let name = std::path::absolute(dir).map_err(failed)?;

@@ -1,9 +1,10 @@
 //! `cairn recover`: builds a volume folder from the backends without writing to them.
 
 mod fit;
+pub(crate) mod held_folders;
 pub(super) mod unfinished;
 pub(crate) mod whole;
-mod wrong_source;
+pub(crate) mod wrong_source;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -26,7 +27,7 @@ use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
 use crate::backends::{Backend, BackendSpec, Topic, archived_error, has_met_archived, pinned_disk};
-use crate::config::{Config, LocalChange, LocalRole};
+use crate::config::{Config, FileOwner, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
@@ -76,6 +77,10 @@ pub(crate) struct Recovery {
     /// Number of diverged heads that were not loaded.
     pub conflicts: usize,
     pub wholeness: Wholeness,
+    /// The owner of the top directory.
+    pub owner: FileOwner,
+    /// Where the volume was mounted, if it has adopted a folder. See [`SavedSettings::folder`].
+    pub folder: Option<String>,
 }
 
 impl Recovery {
@@ -240,9 +245,8 @@ impl Discovered {
         let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
         let named = unlock_source(named, dir, ask)?;
         let backend = open_reader(&named, dir, KeyStore::of_volume(dir))?.map_err(|error| {
-            failed(
-                wrong_source::explain_directory(&named, dir).unwrap_or_else(|| error.to_string()),
-            )
+            let text = wrong_source::explain_directory(&named, dir);
+            failed(text.unwrap_or_else(|| error.to_string())).caused_by(error)
         })?;
         let bridge = Bridge::start(2).map_err(failed)?;
         let source = RecoverSource { backend, volume: options.volume_id };
@@ -377,6 +381,7 @@ fn load(
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
+    let top = namespace.inode(Ino::ROOT).map_err(failed)?;
     let recovery = Recovery {
         files,
         bytes: size_with_journal(&namespace, bytes).map_err(failed)?,
@@ -394,6 +399,8 @@ fn load(
         settings,
         conflicts: 0,
         wholeness,
+        owner: FileOwner { uid: top.uid, gid: top.gid },
+        folder: found.saved.as_ref().and_then(|saved| saved.folder.clone()),
     };
     Ok((recovery, backends.specs, found.saved))
 }

@@ -8,6 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
+
 use super::attributes::{Attributes, set_flags};
 use super::contents::VolumeFile;
 use super::folder::{Folder, if_present, open_for_reading};
@@ -15,6 +17,9 @@ use super::ledger::Link;
 use crate::runtime::{Directory, UseKind, has_writer, rename_new, uses_below};
 use crate::types::{FileKind, Ino};
 use crate::vfs::Vfs;
+
+/// Is held while originals lack their names, so that a signal can end the process at another time.
+pub(crate) static SET_ASIDE: Mutex<()> = Mutex::new(());
 
 /// The path of an original that is set aside. It is valid while this value exists.
 pub(super) struct AsidePath {

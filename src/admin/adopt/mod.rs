@@ -5,7 +5,7 @@
 //! directory records each step, so the same command resumes after a crash. Where the ledger cannot
 //! tell which of two versions of a name is wanted, both are kept.
 
-mod aside;
+pub(crate) mod aside;
 mod attributes;
 mod contents;
 pub(crate) mod folder;
@@ -15,6 +15,7 @@ pub(crate) mod move_out;
 mod originals;
 mod plain_files;
 mod protection;
+pub(crate) mod readoption;
 pub(crate) mod renew;
 pub(crate) mod report;
 mod staging;

@@ -18,6 +18,7 @@ use super::folder::{
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::originals::{Originals, find, volume_name};
 use super::protection::{await_contents, await_names};
+use super::readoption::{make_way, settle, take_snapshot};
 use super::report::{Findings, Meter, Moved, cannot};
 use super::survey::Survey;
 use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
@@ -52,8 +53,10 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
     // The directories above a new volume must be durable too.
     Folder::open(&volume.dir).and_then(|dir| dir.sync()).map_err(cannot("sync", &volume.dir))?;
     failpoint::reach("adopt.begun");
+    let is_replacing = make_way(volume, &opened)?;
     let ledger = Ledger::open(&volume.dir)?;
-    let mut adoption = Adoption::new(volume, &opened, &ledger, progress);
+    let mut adoption =
+        Adoption { is_replacing, ..Adoption::new(volume, &opened, &ledger, progress) };
     if let Err(failure) = adoption.run() {
         if let Err(error) = adoption.originals.put_all_back() {
             tracing::error!(%error, "some originals stay in {WORK_DIRECTORY} until the next run");
@@ -67,6 +70,8 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
 
 /// Ends an unfinished adoption, so that each file is either in the folder or in the volume.
 pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<()> {
+    make_way(volume, folder)?;
+    settle(volume)?;
     let ledger = Ledger::open(&volume.dir)?;
     let mut silent = |_| {};
     let adoption = Adoption::new(volume, folder, &ledger, &mut silent);
@@ -103,6 +108,8 @@ struct Adoption<'a> {
     originals: Originals<'a>,
     meter: Meter<'a>,
     stages: Stages,
+    /// The directories that the volume has get the attributes of the folder's.
+    is_replacing: bool,
     moved: Moved,
 }
 
@@ -119,6 +126,7 @@ impl<'a> Adoption<'a> {
             originals: Originals { volume, folder, ledger },
             meter: Meter { progress, total: 0, done: 0 },
             stages: Stages::default(),
+            is_replacing: false,
             moved: Moved::default(),
         }
     }
@@ -129,6 +137,8 @@ impl<'a> Adoption<'a> {
             self.stages.copied += self.ledger.bytes(state)?;
         }
         self.survey()?;
+        settle(self.volume)?;
+
         for _ in 0..MAX_PASSES {
             self.meter.total = self.stages.copied + self.ledger.bytes(State::Found)?;
             self.copy_all()?;
@@ -158,13 +168,7 @@ impl<'a> Adoption<'a> {
         // A deleted file must not return: a stale journal would roll its database back. But its
         // owner may have deleted it in the belief that the volume has it.
         if let missing @ 1.. = self.originals.count_missing()? {
-            let now = self.volume.clock.now();
-            let name = format!("adopt-{}.{:09}", now.seconds, now.nanoseconds);
-            let snapshot = volume_name(name.as_ref()).map_err(failed)?;
-            self.volume
-                .vfs
-                .create_snapshot(&snapshot, Ino::ROOT, &mut |_| Ok(()))
-                .map_err(failed)?;
+            let name = take_snapshot(self.volume)?;
             tracing::warn!(
                 "{} left the folder since the interruption; the snapshot {name} keeps the copies",
                 counted(missing, "file has", "files have")
@@ -209,6 +213,7 @@ impl<'a> Adoption<'a> {
         let ledger = self.ledger;
         let is_merging = match ledger.top()?.filter(|top| top.ino.is_some()) {
             Some(top) => top.is_merged,
+            None if self.is_replacing => false,
             // The mode of a closed mountpoint is not that of the folder.
             None => {
                 self.volume.namespace.stats().files > 0

@@ -20,13 +20,15 @@ use super::folder::{
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::plain_files::PlainFiles;
 use super::protection::{await_contents, await_names};
+use super::readoption::note_departure;
 use super::report::{Findings, Meter, Moved, cannot};
 use super::staging::Staging;
 use crate::admin::ticking::with_ticks;
-use crate::config::{Config, LocalChange, LocalRole, Settings};
+use crate::config::{Config, LocalChange, LocalRole, OwnerMap, Settings};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::runtime::{
-    Directory, Refusal, Reopened, Room, failpoint, free_inodes, has_writer, open_entry, rename_new,
+    Directory, Refusal, Reopened, Room, SavedAttributes, failpoint, free_inodes, has_writer,
+    open_entry, rename_new,
 };
 use crate::types::error::{Result, damaged, failed};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
@@ -62,6 +64,7 @@ pub(crate) fn prepare(
         // A refusal must leave the adoption as it is, with the notice that explains the folder.
         if !force {
             await_names(volume)?;
+            check_space_to_undo(volume, folder)?;
         }
         super::move_in::abandon(volume, &opened)?;
     }
@@ -77,8 +80,11 @@ pub(crate) fn prepare(
             let done = total.saturating_sub(now.pending);
             progress(ProgressReport { what: "files replicated".into(), done, total: Some(total) });
         })?;
-        await_names(volume)?;
         ledger.each_batch(State::Found, |items| await_contents(volume, &roots(volume, items)?))?;
+    }
+    note_departure(volume, folder)?;
+    if !force {
+        await_names(volume)?;
     }
     ledger.commit()?;
     failpoint::reach("leave.listed");
@@ -171,6 +177,15 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, listed: &Listed) -> R
     )))
 }
 
+/// Checks the space for the files of an unfinished adoption whose originals are gone.
+fn check_space_to_undo(volume: &Volume, folder: &Path) -> Result<()> {
+    let all = Ledger::temporary()?;
+    let listed = list(volume, &all)?;
+    let duplicated = Ledger::open(&volume.dir)?.bytes(State::Copied)?;
+    let bytes = all.bytes(State::Found)?.saturating_sub(duplicated);
+    check_space(volume, folder, bytes, &listed)
+}
+
 fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
     let mut roots = Vec::new();
     for item in items {
@@ -198,6 +213,7 @@ pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
         work: &work,
         staging: &staging,
         folder: &opened,
+        owners: Settings::load(&volume.dir).map_err(failed)?.access.owner_map(),
         meter: Meter { progress, total: ledger.bytes(State::Found)?, done: 0 },
         failed: Findings::default(),
         moved: Moved::default(),
@@ -216,6 +232,7 @@ struct Departure<'d> {
     folder: &'d Folder,
     work: &'d Directory,
     staging: &'d Staging<'d>,
+    owners: OwnerMap,
     meter: Meter<'d>,
     /// Files that stay in the ledger, for the next run.
     failed: Findings,
@@ -259,6 +276,13 @@ impl<'d> Departure<'d> {
             return Ok(());
         }
         Err(damaged(format!("these files are still only in the volume:{}", self.failed)))
+    }
+
+    /// Returns the attributes with the owner that the mount has shown.
+    fn saved(&self, attributes: &Attributes) -> SavedAttributes {
+        let uid = self.owners.shown_uid(attributes.uid);
+        let gid = self.owners.shown_gid(attributes.gid);
+        SavedAttributes { uid, gid, ..attributes.saved() }
     }
 
     fn sync(&self) -> Result<()> {
@@ -315,7 +339,7 @@ impl<'d> Departure<'d> {
             if let Some(ino) = row.ino {
                 let attributes =
                     Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
-                attributes.saved().restrict(&existing).unwrap_or_default();
+                self.saved(&attributes).restrict(&existing).unwrap_or_default();
             }
             return Ok(());
         }
@@ -329,7 +353,7 @@ impl<'d> Departure<'d> {
         let Some(ino) = row.ino else { return Ok(()) };
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let directory = self.folder.directory(&row.path)?;
-        self.warn(&row.path, attributes.saved().apply(&directory));
+        self.warn(&row.path, self.saved(&attributes).apply(&directory));
         self.warn_of_flags(&row.path, set_flags(&directory.itself(), attributes.flags));
         failpoint::reach("leave.directory_finished");
         Ok(())
@@ -419,7 +443,7 @@ impl<'d> Departure<'d> {
         let temporary = self.work.entry(first.work_name());
         // Once it has its name, another program can put another file there.
         let flagged = (attributes.flags != 0).then(|| open_for_reading(&temporary));
-        self.warn(&first.path(), attributes.saved().apply(open_entry(&temporary)?));
+        self.warn(&first.path(), self.saved(&attributes).apply(open_entry(&temporary)?));
         for link in &item.links[1..] {
             let directory = self.vacate(link, ino, &attributes)?;
             fs::hard_link(&temporary, directory.entry(&link.name))?;

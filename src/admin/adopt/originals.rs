@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::aside::Aside;
+use super::aside::{Aside, SET_ASIDE};
 use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
 use super::contents::map_files;
 use super::folder::{Folder, if_present, receive};
@@ -207,6 +207,7 @@ impl Originals<'_> {
 
     /// Removes the unchanged originals of `items`, which were in `state`, and forgets all of them.
     pub fn remove(&self, items: &[Item], state: State) -> Result<()> {
+        let _set_aside = SET_ASIDE.lock();
         let aside = Aside::new(self.folder, self.begin_removal(items)?);
         let batch = items.iter().map(|item| self.set_aside(item, &aside));
         let batch: Vec<SetAside<'_>> = batch.collect::<Result<_, _>>()?;

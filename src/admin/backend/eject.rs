@@ -64,11 +64,7 @@ fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec> {
     if let Some(spec) = specs.iter().find(|spec| spec.id.as_str() == name) {
         return Ok(spec.clone());
     }
-    let is_named = |spec: &&BackendSpec| {
-        spec.disk_name().is_some_and(|disk| disk.as_str() == name)
-            || (name.starts_with('/') && spec.path().is_some_and(|path| path.starts_with(name)))
-    };
-    let mut found: Vec<_> = specs.iter().filter(is_named).collect();
+    let mut found: Vec<_> = specs.iter().filter(|spec| spec.is_on_disk(name)).collect();
     if found.is_empty() {
         return Err(unknown_backend(name, specs.iter().map(|spec| spec.id.as_str())));
     }

@@ -1,24 +1,25 @@
 //! Renames and removes directory entries that the kernel may have cached.
 //!
-//! If the volume is mounted, changes are made through the mount with ordinary system calls. The
+//! If the volume is mounted, changes are made through the mount (`runtime::own_mount`). The
 //! kernel caches entries for an hour, and invalidating one from here could deadlock: invalidation
 //! needs the directory's lock, which a process may hold while it waits for the daemon (see
 //! `vfs::KernelCache`).
 
 use std::ffi::OsStr;
-use std::os::fd::OwnedFd;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags};
+use rustix::fs::{AtFlags, RenameFlags};
 use rustix::io::Errno;
 
 use crate::metadata::{InodeRecord, MetadataError, RenameMode, overriding_flags};
 use crate::node::Found;
 use crate::protocol::handler::Expected;
 use crate::replication::ContentName;
-use crate::runtime::{Directory, descriptor_path};
+use crate::runtime::Directory;
+use crate::runtime::own_mount::MountedEntry;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
@@ -47,21 +48,21 @@ pub(crate) struct EntryPath {
     pub what: String,
 }
 
-fn errno(error: VfsError) -> Errno {
-    Errno::from_raw_os_error(error.errno().0)
+fn os_error(error: VfsError) -> io::Error {
+    io::Error::from_raw_os_error(error.errno().0)
 }
 
-fn refused(errno: Errno, what: &str) -> Error {
-    let (code, why) = match errno {
-        Errno::NOTEMPTY => {
+fn refused(error: &io::Error, what: &str) -> Error {
+    let (code, why) = match Errno::from_io_error(error) {
+        Some(Errno::NOTEMPTY) => {
             (ErrorCode::Busy, "directory not empty; remove its entries first".into())
         }
-        Errno::NOENT => (ErrorCode::NotFound, "no such file".into()),
-        Errno::EXIST => (ErrorCode::Busy, "already exists".into()),
-        Errno::ROFS => {
+        Some(Errno::NOENT) => (ErrorCode::NotFound, "no such file".into()),
+        Some(Errno::EXIST) => (ErrorCode::Busy, "already exists".into()),
+        Some(Errno::ROFS) => {
             (ErrorCode::Busy, "it is in a snapshot, or the volume is mounted read-only".into())
         }
-        errno => (ErrorCode::Failed, errno.to_string()),
+        _ => (ErrorCode::Failed, error.to_string()),
     };
     Error::new(code, format!("{what}: {why}"))
 }
@@ -116,48 +117,50 @@ impl NameEditor {
         self.lock.lock()
     }
 
-    /// Opens the entry's parent directory in the mount, without following symbolic links or
-    /// crossing mount points. Returns `None` if the volume is not mounted.
-    fn directory(&self, volume: &Volume, entry: &EntryPath) -> Result<Option<OwnedFd>> {
-        let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
-        let refused = |errno| refused(errno, &entry.what);
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = Directory::open(mountpoint)
-            .or_else(|_| Directory::open(&present_path(&volume.dir, mountpoint)));
-        let mut path = PathBuf::from(".");
-        for name in &entry.parents {
-            path.push(OsStr::from_bytes(name.as_bytes()));
-        }
-        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        let root = root.map_err(|error| failed(format!("{}: {error}", entry.what)))?;
-        let directory = rustix::fs::openat2(root, path, flags, Mode::empty(), within);
-        let directory = directory.map_err(refused)?;
-        if rustix::fs::fstat(&directory).map_err(refused)?.st_ino == entry.parent.0 {
-            return Ok(Some(directory));
-        }
-        Err(failed(format!("{}: something else is mounted over the volume", entry.what)))
+    /// Returns `name` in the directory of `entry`, or `None` if the volume is not mounted.
+    fn in_mount(&self, volume: &Volume, entry: &EntryPath, name: &Name) -> Option<MountedEntry> {
+        let mountpoint = self.mountpoint.as_ref()?;
+        // Opening the mountpoint itself sends no request to the mount.
+        let is_in_place = Directory::open(mountpoint).is_ok();
+        let mountpoint =
+            if is_in_place { mountpoint.clone() } else { present_path(&volume.dir, mountpoint) };
+
+        let mut directory = PathBuf::from(".");
+        directory.extend(entry.parents.iter().map(|name| OsStr::from_bytes(name.as_bytes())));
+        let name = OsStr::from_bytes(name.as_bytes()).to_owned();
+        Some(MountedEntry { mountpoint, directory, directory_inode: entry.parent.0, name })
+    }
+
+    /// Renames `old` in the directory of `from` to `to`. Returns `None` if the volume is not mounted.
+    fn rename_in_mount(
+        &self,
+        volume: &Volume,
+        from: &EntryPath,
+        old: &Name,
+        to: &EntryPath,
+        flags: RenameFlags,
+    ) -> Option<io::Result<()>> {
+        let old = self.in_mount(volume, from, old)?;
+        Some(old.rename(self.in_mount(volume, to, &to.name)?, flags))
     }
 
     /// Renames `from`, which is in the same directory, over `entry`.
     pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
-        let renamed = if let Some(at) = self.directory(volume, entry)? {
-            rustix::fs::renameat(&at, from.as_bytes(), &at, entry.name.as_bytes())
-        } else {
+        let in_mount = self.rename_in_mount(volume, entry, from, entry, RenameFlags::empty());
+        let renamed = in_mount.unwrap_or_else(|| {
             let from = (entry.parent, from);
             let to = (entry.parent, &entry.name);
-            volume.vfs.rename(from, to, RenameMode::Replace).map_err(errno)
-        };
-        renamed.map_err(|errno| refused(errno, &entry.what))
+            volume.vfs.rename(from, to, RenameMode::Replace).map_err(os_error)
+        });
+        renamed.map_err(|error| refused(&error, &entry.what))
     }
 
     /// Renames `from`, which is in the same directory, to `entry`, which must not exist.
     pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
-        let old = from.as_bytes();
-        let new = entry.name.as_bytes();
         entry.check_flags(volume)?;
         if volume.namespace.tree.permit_entry_change(entry.parent, from).is_ok()
-            && let Ok(Some(at)) = self.directory(volume, entry)
-            && rustix::fs::renameat_with(&at, old, &at, new, RenameFlags::NOREPLACE).is_ok()
+            && let Some(Ok(())) =
+                self.rename_in_mount(volume, entry, from, entry, RenameFlags::NOREPLACE)
         {
             return Ok(());
         }
@@ -172,16 +175,13 @@ impl NameEditor {
 
     /// Moves `from` to `to`, which must not exist.
     pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<()> {
-        let renamed = if let Some((old, new)) =
-            self.directory(volume, from)?.zip(self.directory(volume, to)?)
-        {
-            let (old_name, new_name) = (from.name.as_bytes(), to.name.as_bytes());
-            rustix::fs::renameat_with(old, old_name, new, new_name, RenameFlags::NOREPLACE)
-        } else {
-            let (old, new) = ((from.parent, &from.name), (to.parent, &to.name));
-            volume.vfs.rename(old, new, RenameMode::NoReplace).map_err(errno)
-        };
-        renamed.map_err(|errno| refused(errno, &format!("{} to {}", from.what, to.what)))
+        let in_mount = self.rename_in_mount(volume, from, &from.name, to, RenameFlags::NOREPLACE);
+        let renamed = in_mount.unwrap_or_else(|| {
+            let old = (from.parent, &from.name);
+            let new = (to.parent, &to.name);
+            volume.vfs.rename(old, new, RenameMode::NoReplace).map_err(os_error)
+        });
+        renamed.map_err(|error| refused(&error, &format!("{} to {}", from.what, to.what)))
     }
 
     /// Recursively removes a file or directory. Symbolic links are removed, not followed.
@@ -189,12 +189,10 @@ impl NameEditor {
         if kind != FileKind::Directory {
             return self.remove(volume, entry, kind);
         }
-        let Some(above) = self.directory(volume, entry)? else {
+        let Some(mounted) = self.in_mount(volume, entry, &entry.name) else {
             return volume.remove_tree(entry.parent, &entry.name);
         };
-        let path = descriptor_path(&above);
-        let removed = std::fs::remove_dir_all(path.join(OsStr::from_bytes(entry.name.as_bytes())));
-        removed.map_err(|error| failed(format!("{}: {error}", entry.what)))
+        mounted.remove_tree().map_err(|error| failed(format!("{}: {error}", entry.what)))
     }
 
     /// Removes a name that a search of the metadata has found, unless it has changed since.
@@ -218,15 +216,14 @@ impl NameEditor {
     /// Removes a file or an empty directory.
     pub fn remove(&self, volume: &Volume, entry: &EntryPath, kind: FileKind) -> Result<()> {
         let is_directory = kind == FileKind::Directory;
-        let removed = if let Some(at) = self.directory(volume, entry)? {
-            let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-            rustix::fs::unlinkat(at, entry.name.as_bytes(), flags)
+        let removed = if let Some(mounted) = self.in_mount(volume, entry, &entry.name) {
+            mounted.unlink(if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })
         } else if is_directory {
-            volume.vfs.remove_directory(entry.parent, &entry.name).map_err(errno)
+            volume.vfs.remove_directory(entry.parent, &entry.name).map_err(os_error)
         } else {
-            volume.vfs.unlink(entry.parent, &entry.name).map_err(errno)
+            volume.vfs.unlink(entry.parent, &entry.name).map_err(os_error)
         };
-        removed.map_err(|errno| refused(errno, &entry.what))
+        removed.map_err(|error| refused(&error, &entry.what))
     }
 }
 

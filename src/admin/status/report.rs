@@ -154,7 +154,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         vec![local_store(volume, &stats, upkeep.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
-    let Verdict { mut state, mut summary, mut next_step } =
+    let Verdict { mut state, mut summary, mut next_step, mut awaits_disk } =
         Diagnosis::new(volume, &stats, &statuses)
             .mounted_at(mountpoint)
             .verdict(&safety, over_budget.as_deref());
@@ -166,6 +166,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         } else {
             summary = format!("{problem} {summary}");
         }
+        awaits_disk = false;
         next_step = Some("Delete some files on that disk; `df -i` counts its inodes.".to_owned());
     }
     // Files in the plain folder are not protected, and the usual remedies would be refused.
@@ -174,6 +175,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
             Ok(None) => {}
             Ok(Some(folder)) => {
                 state = VolumeState::AtRisk;
+                awaits_disk = false;
                 summary = as_sentence(&transition.problem(&folder));
                 next_step = Some(as_sentence(&transition.remedy(&volume.dir, &folder)));
             }
@@ -181,6 +183,8 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         }
     }
     let mut alarms = volume.events.alarms();
+    let is_readable = safety.conditions.iter().all(|one| !one.kind.needs_operator());
+    safety.awaits_disk = awaits_disk && is_readable && alarms.is_empty();
     // The stored detail is as old as the monitor's last check, or as the last mount.
     for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {
         let Some(status) = statuses.iter().find(|one| one.id.as_str() == alarm.subject) else {

@@ -30,17 +30,20 @@ pub(crate) struct Verdict {
     pub summary: String,
     /// `None` if the state is `ok`.
     pub next_step: Option<String>,
+    /// The cause is a removable disk that is away, and not overdue.
+    pub awaits_disk: bool,
 }
 
 /// A problem and its remedy, each as complete sentences.
 struct Finding {
     problem: String,
     remedy: String,
+    awaits_disk: bool,
 }
 
 impl Finding {
     fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { problem: problem.into(), remedy: remedy.into() }
+        Self { problem: problem.into(), remedy: remedy.into(), awaits_disk: false }
     }
 
     /// Puts `effect` before the problem, which is its cause.
@@ -49,7 +52,8 @@ impl Finding {
     }
 
     fn verdict(self, state: VolumeState) -> Verdict {
-        Verdict { state, summary: self.problem, next_step: Some(self.remedy) }
+        let Self { problem, remedy, awaits_disk } = self;
+        Verdict { state, summary: problem, next_step: Some(remedy), awaits_disk }
     }
 }
 
@@ -168,7 +172,8 @@ impl<'a> Diagnosis<'a> {
                 let mut sentences =
                     vec![if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() }];
                 sentences.extend(safety.unplugged.iter().map(|disk| disk.detail.clone()));
-                Verdict { state: VolumeState::Ok, summary: sentences.join(" "), next_step: None }
+                let summary = sentences.join(" ");
+                Verdict { state: VolumeState::Ok, summary, next_step: None, awaits_disk: false }
             })
     }
 
@@ -306,7 +311,8 @@ impl<'a> Diagnosis<'a> {
     /// An unplugged removable disk is no problem in itself, but can be the cause of one.
     fn unplugged(&self) -> Option<Finding> {
         let disks = unplugged::disks(&self.volume.registry, &self.volume.namespace);
-        disks.into_iter().next().map(|disk| Finding::new(disk.detail, disk.remedy))
+        let disk = disks.into_iter().next()?;
+        Some(Finding { awaits_disk: true, ..Finding::new(disk.detail, disk.remedy) })
     }
 
     fn outage(&self) -> Option<Finding> {
@@ -539,7 +545,7 @@ pub(crate) fn unsynced_message(
     needed: usize,
 ) -> String {
     let (stats, backends) = (volume.namespace.stats(), volume.registry.statuses());
-    let Finding { problem, remedy } =
+    let Finding { problem, remedy, .. } =
         Diagnosis::new(volume, &stats, &backends).shortage_cause(policy, needed);
     let label = if label == "/" { "The volume" } else { label };
     format!(

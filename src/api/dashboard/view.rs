@@ -1,5 +1,6 @@
 //! The per-request context of page handlers, and the layout that all pages share.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
@@ -23,7 +24,7 @@ use crate::api::jobs::Job;
 use crate::api::provider::Provider;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::request::{IntoMessage, Request};
-use crate::types::Timestamp;
+use crate::types::{Timestamp, printable};
 
 /// The tabs, each with the path and title of its pages. A tab leads to its first page.
 const TABS: &[(&str, &[(&str, &str)])] = &[
@@ -127,7 +128,7 @@ impl View {
             @for job in &self.jobs { (outcome::notice(job)) }
             (body)
         };
-        layout(title, Some(&self.caller), &body)
+        document(title, Some(&self.caller), true, self.provider.folder.as_deref(), &body)
     }
 }
 
@@ -138,13 +139,25 @@ pub(super) fn layout(title: &str, caller: Option<&Caller>, body: &Markup) -> Mar
 
 /// Like [`layout`]. `is_known` controls whether the navigation and footer are shown.
 pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: &Markup) -> Markup {
+    document(title, caller, is_known, None, body)
+}
+
+fn document(
+    title: &str,
+    caller: Option<&Caller>,
+    is_known: bool,
+    folder: Option<&Path>,
+    body: &Markup,
+) -> Markup {
+    let path = folder.map(|folder| printable(&folder.to_string_lossy()));
+    let name = folder.and_then(Path::file_name).map(|name| printable(&name.to_string_lossy()));
     html! {
         (DOCTYPE)
         html lang="en" {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (title) " · Cairn" }
+                title { (title) @if let Some(name) = &name { " · " (name) } " · Cairn" }
                 link rel="stylesheet" href=(assets::STYLE.as_str());
                 link rel="icon" type="image/svg+xml" href=(assets::ICON.as_str());
                 @for script in assets::SCRIPTS.iter() { script type="module" src=(script) {} }
@@ -156,6 +169,7 @@ pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: 
                         img src=(assets::ICON.as_str()) alt="" width="24" height="24";
                         "Cairn"
                     }
+                    @if let Some(name) = &name { span.folder title=[path] { (name) } }
                     @if let Some(caller) = caller {
                         form.who method="post" action="/sign-out" {
                             span.quiet { (caller.name) " · " (caller.role.as_str()) }

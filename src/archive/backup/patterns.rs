@@ -80,7 +80,7 @@ impl Patterns {
 
     /// Returns the lines of a file of patterns.
     pub fn read_file(path: &Path) -> Result<Vec<String>, BackupError> {
-        let bytes = std::fs::read(path).map_err(|error| error.to_string());
+        let bytes = crate::runtime::own_mount::read_file(path).map_err(|error| error.to_string());
         let text = bytes.and_then(|bytes| Ok(decode_text(&bytes)?)).map_err(|reason| {
             BackupError::Usage(format!(
                 "cannot read {}: {reason}",

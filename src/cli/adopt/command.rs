@@ -7,10 +7,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 
-use super::autostart::{Unit, check_program, has_systemd, occasion};
 use super::backends::{resolved, url_with_id};
 use super::dialogue::{
-    confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, with_volume,
+    confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, stop_on_signal,
+    with_volume,
+};
+use super::offers::{
+    describe_autostart, enable_autostart, schedule_snapshots, wants_autostart, wants_snapshots,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
 use super::refusals::{refuse_other_folders_volume, rehearse};
@@ -24,7 +27,9 @@ use crate::cli::client::Target;
 use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
-use crate::cli::output::{Output, ask, is_interactive, shown};
+use crate::cli::mount::unit::{Unit, check_program, has_systemd, occasion};
+use crate::cli::mount::unmount::unmount_volume;
+use crate::cli::output::{Output, is_interactive, shown};
 use crate::cli::owner::enter_or_reserve;
 use crate::cli::volume::setup::volume_dir;
 use crate::config::{AccessConfig, Config, LocalChange, MOUNT_FLAGS_KEY, Settings};
@@ -49,7 +54,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn adopt ~/Pictures --backend /mnt/usb/pictures\n  cairn adopt /srv/data --backend 's3://bucket/data?encrypt=1' --yes --autostart\n  cairn adopt ~/Pictures     (continues after an interruption)\n\nWithout --volume, the volume is the one last mounted on the folder, or a new one on its filesystem."
+    after_help = "Examples:\n  cairn adopt ~/Pictures --backend /mnt/usb/pictures\n  cairn adopt /srv/data --backend 's3://bucket/data?encrypt=1' --yes --autostart\n  cairn adopt ~/Pictures     (continues after an interruption)\n\nWithout --volume, the volume is the one last mounted on the folder, the one that it has left, or a new one on its filesystem.\nAt a terminal and without --yes, it proposes --autostart and daily snapshots."
 )]
 #[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct Adopt {
@@ -88,6 +93,21 @@ struct Adopted<'a> {
     moved: &'a Moved,
 }
 
+/// What the user wants besides the move.
+struct Extras {
+    autostart: bool,
+    snapshots: bool,
+}
+
+impl Extras {
+    /// Asks before the move, which may take hours.
+    fn choose(request: &Adopt, folder: &Path, volume: &Path) -> Result<Self> {
+        let asks = !request.yes && is_interactive();
+        let autostart = request.autostart || asks && wants_autostart(folder)?;
+        Ok(Self { autostart, snapshots: asks && wants_snapshots(volume)? })
+    }
+}
+
 pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     let folder = resolve_folder(&request.folder)?;
     if request.autostart {
@@ -96,11 +116,16 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     if let Some(volume) = mounted_at(&folder)? {
         output.set_volume(&volume);
         check_mounted(request, &folder, &volume)?;
-        return conclude(request, &folder, &volume, &Moved::default(), output);
+        let extras = Extras::choose(request, &folder, &volume)?;
+        if extras.autostart {
+            enable_autostart(&folder, &volume)?;
+            hand_over_to_unit(&folder, &volume, output)?;
+        }
+        return conclude(&extras, &folder, &volume, &Moved::default(), output);
     }
     let volume = match &request.volume {
         Some(named) => resolved(&volume_dir(Some(named))?)?,
-        None => choose_volume(&folder)?,
+        None => choose_volume(&folder, &request.backends)?,
     };
     output.set_volume(&volume);
     check_mountpoint(&volume, &folder)?;
@@ -117,7 +142,9 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     }
     rehearse(folder)?;
     confirm(&plan.describe()?, request.yes)?;
-    set_up(&plan, request.local.change(), output)?;
+    let extras = Extras::choose(request, folder, volume)?;
+
+    set_up(&plan, output)?;
     let shell_note = stale_directory_note(folder);
     std::env::set_current_dir("/").map_err(failed)?;
     let hint = format!(
@@ -125,6 +152,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         Suggestion::cairn("adopt").path(folder).on(volume),
         Suggestion::cairn("leave").path(folder).on(volume)
     );
+    stop_on_signal(hint.clone())?;
     let moved = with_volume(volume, Intent::Own, output, |volume, progress| {
         move_in::adopt(volume, folder, progress).map_err(|failure| failure.with_hint(&hint))
     })?;
@@ -141,9 +169,34 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     if let Err(error) = Directory::open(folder).and_then(|at| AdoptedFolder::close(volume, &at)) {
         output.note(&format!("warning: the folder will look empty while unmounted: {error}"));
     }
+
+    // With its unit enabled, the folder is mounted through that. It is mounted after a failure too.
+    let enabled = if extras.autostart { enable_autostart(folder, volume) } else { Ok(()) };
     mount_existing(volume, folder, output).map_err(|failure| failure.with_hint(&hint))?;
     shell_note.iter().for_each(|note| output.note(note));
-    conclude(request, folder, volume, &moved, output)
+    conclude(&extras, folder, volume, &moved, output).and(enabled)
+}
+
+/// Restarts the daemon of a mounted folder under its unit, unless a program uses the folder.
+fn hand_over_to_unit(folder: &Path, volume: &Path, output: &Output) -> Result<()> {
+    if !has_systemd() || Unit::of(folder).map_err(failed)?.is_active() {
+        return Ok(());
+    }
+    std::env::set_current_dir("/").map_err(failed)?;
+
+    match unmount_volume(volume, folder) {
+        Ok(()) => mount_existing(volume, folder, output),
+        Err(_) if mounted_at(folder)?.is_some() => {
+            output.note(&format!(
+                "the folder is in use, so its unit takes over at the next {}, or after {} and {}",
+                occasion(),
+                Suggestion::cairn("umount").on(volume),
+                Suggestion::cairn("mount").path(folder).on(volume)
+            ));
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Fails unless the mount is the result that the request asks for.
@@ -171,8 +224,9 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
 }
 
 /// Creates the volume, or adapts the existing one.
-fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<()> {
+fn set_up(plan: &Plan, output: &Output) -> Result<()> {
     let dir = &plan.volume;
+    let local = plan.local;
     let urls: Vec<String> = plan.added.iter().map(url_with_id).collect();
     warn_of_plaintext(dir, &urls)?;
     let exists = Identity::exists(dir);
@@ -182,6 +236,12 @@ fn set_up(plan: &Plan, local: LocalChange, output: &Output) -> Result<()> {
     remember(&plan.folder, dir)
         .map_err(|error| failed(format!("cannot record the folder's volume: {error}")))?;
     failpoint::reach("adopt.remembered");
+
+    if plan.is_return {
+        // A resumed adoption no longer knows that the leave has changed the role.
+        Config::set_local(dir, &LocalChange { cache_bytes: None, ..local }).map_err(failed)?;
+        Transition::begin_return(dir, &plan.folder)?;
+    }
     ensure_keys(dir, &urls)?;
     if !exists {
         Volume::create(
@@ -241,13 +301,33 @@ fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
     }
 }
 
+fn recovery_lines(url: &str, folder: &Path, volume: &Path) -> Vec<String> {
+    let recover = Suggestion::cairn("recover --from").arg(url);
+    // At a terminal, the recovery goes on to mount.
+    if is_interactive() {
+        let heading = "If you lose this machine, this command brings the files back:";
+        return vec![heading.to_owned(), format!("  {}", recover.line())];
+    }
+
+    let mount = Suggestion::cairn("mount --mkdir --take-over").path(folder).on(volume);
+    vec![
+        "If you lose this machine, these commands bring the files back:".to_owned(),
+        format!("  {} &&", recover.on(volume).line()),
+        format!("  {}", mount.line()),
+    ]
+}
+
 fn conclude(
-    request: &Adopt,
+    extras: &Extras,
     folder: &Path,
     volume: &Path,
     moved: &Moved,
     output: &Output,
 ) -> Result<()> {
+    if extras.snapshots {
+        schedule_snapshots(volume, output)?;
+    }
+
     let VolumeStatus { state, files, bytes, summary, next_step, .. } =
         settled_status(volume, output)?;
     let mut lines = vec![format!(
@@ -266,52 +346,16 @@ fn conclude(
         config.backends.iter().min_by_key(|spec| (is_share(spec), is_attached(spec)))
     {
         // Without `disk=`, the command also works with a disk that replaces this one.
-        let recover = Suggestion::cairn("recover --from").arg(backend.unpinned().url).on(volume);
-        let mount = Suggestion::cairn("mount --mkdir --take-over").path(folder).on(volume);
-        lines.extend([
-            "If you lose this machine, these commands bring the files back:".to_owned(),
-            format!("  {} &&", recover.line()),
-            format!("  {}", mount.line()),
-        ]);
+        lines.extend(recovery_lines(&backend.unpinned().url, folder, volume));
     }
     let mountpoint = folder.display().to_string();
     let dir = named_path(volume).display().to_string();
     output.lines(&Adopted { mountpoint, volume: dir, files, bytes, state, moved }, &lines);
-    offer_autostart(request, folder, volume, output)
-        .map_err(|error| failed(format!("cannot set up the mount at {}: {error}", occasion())))?;
+    output.note(&describe_autostart(folder, volume)?);
+
     if state == VolumeState::Ok {
         return Ok(());
     }
     let text = format!("the state is not ok: {summary}\nhint: {}", next_step.unwrap_or_default());
     Err(Error::new(ErrorCode::Degraded, text))
-}
-
-fn offer_autostart(
-    request: &Adopt,
-    folder: &Path,
-    volume: &Path,
-    output: &Output,
-) -> std::io::Result<()> {
-    let unit = Unit::of(folder)?;
-    let when = occasion();
-    let can_start = has_systemd() && check_program().is_ok();
-    let may_ask = !request.yes && !unit.is_enabled() && is_interactive() && can_start;
-    if request.autostart || may_ask && ask(&format!("Mount it at every {when}?"))? {
-        remember(folder, volume)?;
-        unit.enable()?;
-    }
-    let mount = Suggestion::cairn("mount").path(folder).on(volume);
-    output.note(&match (unit.is_enabled(), has_systemd()) {
-        (true, true) => format!("{} mounts it at every {when}", unit.name),
-        (true, false) => format!(
-            "{} is enabled, but systemd is not running; without it, run {mount} after a restart",
-            unit.name
-        ),
-        (false, _) => format!(
-            "after a restart the folder is closed until you run {mount}; to mount it at every \
-             {when}, run {}",
-            Suggestion::cairn("adopt --autostart").path(folder)
-        ),
-    });
-    Ok(())
 }

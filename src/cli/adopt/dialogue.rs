@@ -3,14 +3,16 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::admin::adopt::aside::SET_ASIDE;
 use crate::admin::adopt::folder::WORK_DIRECTORY;
 use crate::admin::adopt::report::Moved;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::Target;
+use crate::cli::exit::on_termination;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr, shown};
 use crate::daemon::has_joined;
 use crate::protocol::handler::Progress;
-use crate::runtime::{Directory, raise_descriptor_limit};
+use crate::runtime::{Directory, Worker, raise_descriptor_limit};
 use crate::types::Suggestion;
 use crate::types::error::{Result, failed, not_found, usage};
 use crate::volume::Volume;
@@ -81,6 +83,34 @@ pub(super) fn confirm(plan: &[String], yes: bool) -> Result<()> {
     } else {
         Err(failed("nothing was changed"))
     }
+}
+
+/// Makes SIGINT and SIGTERM print `hint` and end the process, once every original has its name. A move
+/// survives being killed at any moment, so a second signal ends it at once.
+pub(super) fn stop_on_signal(hint: String) -> Result<()> {
+    fn exit(signal: i32, hint: &str) -> ! {
+        print_stderr(format_args!("\ncairn: interrupted\nhint: {hint}"));
+        std::process::exit(128 + signal)
+    }
+
+    let mut is_repeated = false;
+    on_termination(move |signal| {
+        let is_urgent = std::mem::replace(&mut is_repeated, true);
+        let guard = SET_ASIDE.try_lock();
+        if is_urgent || guard.is_some() {
+            exit(signal, &hint);
+        }
+
+        print_stderr("\ncairn: stopping after the files that are being compared");
+        let later = hint.clone();
+        let stop = move || {
+            let _guard = SET_ASIDE.lock();
+            exit(signal, &later)
+        };
+        if Worker::new("cairn-stop").run(stop).is_err() {
+            exit(signal, &hint);
+        }
+    })
 }
 
 /// Runs `work` on the volume in this process, with a progress display.

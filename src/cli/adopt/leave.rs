@@ -6,15 +6,15 @@ use clap::Args;
 use serde::Serialize;
 
 use super::affected::describe_users;
-use super::autostart::Unit;
 use super::dialogue::{
     confirm, mounted_at, refuse_shared, refuse_unknown_move, report_exceptions, resolve_folder,
-    with_volume,
+    stop_on_signal, with_volume,
 };
 use crate::admin::adopt::move_out;
 use crate::admin::adopt::report::Moved;
 use crate::cli::client::Target;
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
+use crate::cli::mount::unit::Unit;
 use crate::cli::mount::unmount::unmount_volume;
 use crate::cli::output::{Output, shown};
 use crate::protocol::operations::status::report::GetStatus;
@@ -96,6 +96,9 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     plan.extend(describe_users(folder)?);
     confirm(&plan, request.yes)?;
     std::env::set_current_dir("/").map_err(failed)?;
+    let again = Suggestion::cairn("leave").path(folder).on(volume);
+    stop_on_signal(format!("no file is lost; continue with {again}"))?;
+
     let cannot_record = |error| failed(format!("cannot record the folder's volume: {error}"));
     remember(folder, volume).map_err(cannot_record)?;
     if is_mounted {
@@ -110,7 +113,6 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     let mut moved = Moved::default();
     if move_out::is_unfinished(volume) {
         move_out::become_cache(volume)?;
-        let again = Suggestion::cairn("leave").path(folder).on(volume);
         moved = with_volume(volume, Intent::Inspect, output, |volume, progress| {
             move_out::leave(volume, folder, progress)
         })
@@ -120,8 +122,10 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     }
     forget(folder).map_err(cannot_record)?;
     report_exceptions(&moved, output);
+    let adopt = Suggestion::cairn("adopt").path(folder).on(volume);
     let lines = [
         format!("{} is a plain folder again.", shown(folder)),
+        format!("To protect it again with the same backends, run {adopt}."),
         format!("Delete {} and the backends when you no longer need their copies.", shown(volume)),
     ];
     let left = Left {

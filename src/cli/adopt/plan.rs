@@ -1,14 +1,15 @@
 //! The plan of `cairn adopt`: the volume, the policy, the space, and the reasons to refuse.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::affected::{describe_bind_mounts, describe_users};
 use super::backends::{attainable_policy, device_of, existing, new_backends, with_defaults};
-use super::dialogue::{refuse_shared, refuse_unknown_move};
+use super::dialogue::{refuse_shared, refuse_unknown_move, with_volume};
 use super::refusals::refuse_own_needs;
 use crate::admin::adopt::folder::{RESERVE_BYTES, spare_bytes};
+use crate::admin::adopt::readoption::Overlap;
 use crate::admin::adopt::survey::Survey;
+use crate::backends::open::open_plain;
 use crate::backends::{BackendSpec, overlaps};
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, shown};
@@ -20,9 +21,12 @@ use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
 use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::volume::mountpoint::beside;
 use crate::volume::mountpoint::memory::{remembered, with_same_owner};
 use crate::volume::mountpoint::transition::Transition;
+use crate::volume::owner::own_volume;
 use crate::volume::recovery::existing_volumes;
+use crate::volume::startup::Intent;
 
 /// The inodes that a new volume needs to start with, for its directories, tables and segments.
 const VOLUME_INODES: u64 = 1024;
@@ -33,6 +37,11 @@ pub(super) struct Plan {
     /// The backends that the volume does not have yet.
     pub added: Vec<BackendSpec>,
     pub policy: Policy,
+    pub local: LocalChange,
+    /// The volume has left this folder.
+    pub is_return: bool,
+    /// Present if the volume exists, and the adoption has yet to begin.
+    overlap: Option<Overlap>,
     pub survey: Survey,
     /// The restrictions of the folder's filesystem, such as `nosuid`.
     pub mount_flags: Vec<&'static str>,
@@ -43,9 +52,40 @@ pub(super) struct Plan {
     needed_bytes: u64,
 }
 
-/// Returns the volume that the folder remembers, or else an unused path, if possible on the folder's
+/// Returns whether `volume` has left `folder`, and can take it again with one of these backends. No URL
+/// stands for all of its own.
+fn can_return(volume: &Path, folder: &Path, urls: &[String]) -> bool {
+    if !has_left(volume, folder) || own_volume(volume).is_err() {
+        return false;
+    }
+    let known = Settings::load(volume).map(|all| all.config.backends).unwrap_or_default();
+    // The user may have deleted the backend, to start over.
+    let is_its_backend = |url: &String| {
+        BackendSpec::parse(url, &[]).is_ok_and(|spec| {
+            known.iter().any(|one| one.is_same_backend(&spec))
+                && open_plain(&spec.read_only(), false).is_ok()
+        })
+    };
+    urls.is_empty() || urls.iter().any(is_its_backend)
+}
+
+fn has_left(volume: &Path, folder: &Path) -> bool {
+    Transition::has_left(volume)
+        && Transition::Left.folder(volume).is_ok_and(|left| left.as_deref() == Some(folder))
+}
+
+/// Returns the role that a volume had before `cairn leave` made it a cache. Only an adoption into a
+/// cache lowers the target to the number of backends.
+fn former_role(config: &Config) -> LocalRole {
+    let target = config.policy().target;
+    let is_lowered =
+        target < Policy::default().target && usize::from(target) <= config.backends.len();
+    if is_lowered { LocalRole::Cache } else { LocalRole::Replica }
+}
+
+/// Returns the volume that the folder remembers or has left, or else an unused path, if possible on the folder's
 /// filesystem, where the originals make room for it. Root's is one that no other user can replace.
-pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf> {
+pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     // The folder that had this path may have moved on with its parent.
     let is_its_own = |volume: &PathBuf| {
         volume.is_dir() && AdoptedFolder::of_volume(volume).is_none_or(|one| one.is_at(folder))
@@ -56,7 +96,7 @@ pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf> {
     let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
     let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
     let in_home = data.join("cairn").join(name);
-    let hidden = OsString::from_iter([".".as_ref(), name, ".cairn".as_ref()]);
+    let hidden = beside::name_for(name);
     let is_root = rustix::process::geteuid().is_root();
     let mut above = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
     let beside = above.find(|path| !is_root || !is_replaceable(path));
@@ -73,18 +113,24 @@ pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf> {
     };
     let mut unused = first.clone();
     let mut number = 1;
+    let mut former = None;
     while unused.exists() {
+        if can_return(&unused, folder, urls) {
+            former = Some(unused.clone());
+        }
         number += 1;
         unused.clone_from(&first);
         unused.as_mut_os_string().push(format!("-{number}"));
     }
-    Ok(unused)
+    Ok(former.unwrap_or(unused))
 }
 
 /// Returns whether the volume has an unfinished adoption of this folder. Fails if either of them is
 /// in another move.
 fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
-    Transition::Left.refuse(volume)?;
+    if !has_left(volume, folder) {
+        Transition::Left.refuse(volume)?;
+    }
     if Transition::Adopting.folder(volume)?.is_some_and(|other| other == folder) {
         return Ok(true);
     }
@@ -100,12 +146,46 @@ fn available(path: &Path) -> Result<u64> {
     Ok(room.available)
 }
 
+fn compare(volume: &Path, folder: &Path, is_return: bool, output: &Output) -> Result<Overlap> {
+    // Another machine may have used the backends of a volume that has left.
+    let intent = if is_return { Intent::Follow } else { Intent::Inspect };
+    with_volume(volume, intent, output, |volume, _| Overlap::of(volume, folder))
+}
+
+/// Returns the lines of a plan about the files that the volume has already.
+fn describe_overlap(overlap: &Overlap) -> Vec<String> {
+    let Overlap { folder_wins, missing, common } = overlap;
+    let mut lines = Vec::new();
+    if *folder_wins {
+        lines.push(
+            "The volume has not changed since it left this folder, so the folder replaces its files. \
+             A snapshot keeps those."
+                .to_owned(),
+        );
+        if !missing.is_empty() {
+            lines.push(format!("These are no longer in the folder, and stay deleted:{missing}"));
+        }
+        return lines;
+    }
+
+    if !missing.is_empty() {
+        lines.push(format!("The folder gains these from the volume:{missing}"));
+    }
+    if !common.is_empty() {
+        lines.push(format!(
+            "The volume has these names too. Its files keep them, and the folder's become \
+             NAME.cairn-conflict-N:{common}"
+        ));
+    }
+    lines
+}
+
 impl Plan {
     pub fn new(
         folder: PathBuf,
         volume: PathBuf,
         urls: &[String],
-        local: LocalChange,
+        mut local: LocalChange,
         output: &Output,
     ) -> Result<Self> {
         crate::fuse::check_support()
@@ -130,6 +210,10 @@ impl Plan {
         if !is_resumed {
             refuse_own_needs(&folder, &[&backends[..], &added[..]].concat())?;
         }
+        let is_return = has_left(&volume, &folder);
+        if is_return && local.role.is_none() {
+            local.role = config.as_ref().map(former_role);
+        }
         let role = local.role.or(config.as_ref().map(|config| config.store.role));
         let role = role.unwrap_or(LocalRole::Replica);
         let policy = match config.as_ref().map(Config::policy) {
@@ -137,12 +221,16 @@ impl Plan {
             _ => attainable_policy(&volume, role, &[&backends[..], &added[..]].concat())?,
         };
         if config.is_none() {
-            refuse_used_backends(urls, &volume)?;
+            refuse_used_backends(urls, &folder, &volume)?;
         }
         let mut bar = output.progress();
         let survey = Survey::of(&folder, &mut |report| bar.show(&report))?;
         survey.refuse_obstacles()?;
         survey.refuse_writers()?;
+        drop(bar);
+        let compares = config.is_some() && !is_resumed && (is_return || survey.files > 0);
+        let overlap = compares.then(|| compare(&volume, &folder, is_return, output)).transpose()?;
+
         let added = added.iter().map(|spec| with_defaults(spec, alarm_bytes(&survey)));
         let added: Vec<BackendSpec> = added.collect::<Result<_, _>>()?;
         backends.extend(added.iter().cloned());
@@ -163,6 +251,9 @@ impl Plan {
             volume,
             added,
             policy,
+            local,
+            is_return,
+            overlap,
             survey,
             mount_flags,
             encryption,
@@ -292,6 +383,10 @@ impl Plan {
             "An original is removed only after a backend has its verified copy.".into(),
             "If this is interrupted, the same command continues it.".into(),
         ]);
+        lines.extend(self.overlap.iter().flat_map(describe_overlap));
+        if self.local.role == Some(LocalRole::Cache) {
+            lines.push("The volume is a cache: only the backends keep every file.".into());
+        }
         if survey.bytes > spare_bytes(existing(volume)).map_err(failed)? {
             lines.push(
                 "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
@@ -336,12 +431,13 @@ pub(super) fn alarm_bytes(survey: &Survey) -> u64 {
     survey.bytes.saturating_mul(2)
 }
 
-fn refuse_used_backends(urls: &[String], volume: &Path) -> Result<()> {
+fn refuse_used_backends(urls: &[String], folder: &Path, volume: &Path) -> Result<()> {
     let Some((url, _)) = existing_volumes(urls)?.pop() else { return Ok(()) };
-    Err(usage(format!(
-        "the backend {} already holds a volume\nhint: name a new directory or prefix as the \
-         backend, or get that volume back with {}",
-        printable(&readable_url(&url)),
-        Suggestion::cairn("recover --from").arg(&url).on(volume)
+    let problem = format!("the backend {} already holds a volume", printable(&readable_url(&url)));
+    Err(usage(problem).with_hint("for another folder, name a new directory or prefix").with_hint(format!(
+        "if this folder has left that volume, name its directory with --volume; if that is deleted, \
+         run {}, then {}",
+        Suggestion::cairn("recover --from").arg(&url).on(volume),
+        Suggestion::cairn("adopt").path(folder).on(volume)
     )))
 }

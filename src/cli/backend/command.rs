@@ -29,7 +29,7 @@ use crate::protocol::operations::backend::migration::{
 };
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::types::error::{Result, failed, usage};
-use crate::types::{BackendId, Suggestion, counted, printable};
+use crate::types::{BackendId, counted, printable};
 use crate::volume::lookup::unknown_backend;
 
 #[derive(Debug, Subcommand)]
@@ -182,7 +182,7 @@ pub(crate) enum BackendVerb {
     },
     /// Bring a disk up to date and close it, so that it can be unmounted.
     #[command(
-        after_help = "Examples:\n  cairn backend eject usb ~/data && umount /mnt/usb\n  cairn backend eject /mnt/usb ~/data     (the disk that is mounted there)\n\nThe disk catches up when it is plugged in again. With removable=1, its absence raises no alarm until max_away= (14 days)."
+        after_help = "Examples:\n  cairn backend eject usb ~/data && umount /mnt/usb\n  cairn backend eject /mnt/usb     (the disk that is mounted there)\n\nIt is ejected from each of your mounted folders that uses it. The disk catches up when it is plugged in again. With removable=1, its absence raises no alarm until max_away= (14 days)."
     )]
     Eject {
         /// Backend ID, or the path of its disk.
@@ -311,7 +311,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
             output.lines(&response, &[text::read_only(&response)]);
         }
         BackendVerb::Eject { id, force, undo, volume } => {
-            eject(EjectBackend { id, force, undo }, &Target::of_volume(volume)?, output)?;
+            super::eject::eject(EjectBackend { id, force, undo }, volume, output)?;
         }
         BackendVerb::Recover { id, wait, volume } => {
             let request = RecoverBackend { id, wait };
@@ -329,22 +329,6 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
 pub(super) fn volume_named_by(word: &str) -> Option<Target> {
     let found = Target::of_path(Path::new(word)).ok();
     found.filter(|(_, inner)| inner.is_empty()).map(|(target, _)| target)
-}
-
-fn eject(mut request: EjectBackend, target: &Target, output: &Output) -> Result<()> {
-    if request.id.contains('/') {
-        request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
-    }
-    let response = target.call(&request, output)?;
-    output.lines(&response, &[text::ejected(&response)]);
-    if response.ejected && !response.removable {
-        let set = Suggestion::cairn("backend set").arg(&response.id).words("removable=1");
-        output.note(&format!(
-            "its absence counts as an outage, unless you run {}",
-            set.on(target.volume())
-        ));
-    }
-    Ok(())
 }
 
 fn replace(

@@ -1,6 +1,7 @@
 //! Subcommands that manage backends and their replicas.
 
 pub(super) mod command;
+mod eject;
 pub(super) mod heal;
 #[cfg(feature = "rclone")]
 mod login;

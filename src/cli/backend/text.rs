@@ -58,7 +58,7 @@ pub(super) fn read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> 
     }
 }
 
-pub(super) fn ejected(backend: &EjectedBackend) -> String {
+pub(super) fn ejected(backend: &EjectedBackend, is_disk_free: bool) -> String {
     let id = &backend.id;
     if !backend.ejected {
         return format!("The backend {id} is in use again.");
@@ -68,7 +68,8 @@ pub(super) fn ejected(backend: &EjectedBackend) -> String {
         0 => "It lacks the latest changes".to_owned(),
         missing => format!("It lacks {}", files(missing)),
     };
-    format!("Ejected the backend {id}. {state}, and its disk can be unmounted.")
+    let disk = if is_disk_free { ", and its disk can be unmounted" } else { "" };
+    format!("Ejected the backend {id}. {state}{disk}.")
 }
 
 pub(super) fn recovered(backend: &RecoveredBackend) -> String {

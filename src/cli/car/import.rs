@@ -1,18 +1,21 @@
 //! `cairn import`: creates a tree from one or more CAR archives.
 
 use std::fs::File;
+use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::files::{archives_in, salvage_outcome};
-use crate::cli::client::Target;
+use crate::cli::client::{Target, is_same_directory};
 use crate::cli::output::file::failure;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::protocol::operations::archive::Import;
-use crate::runtime::Worker;
+use crate::runtime::own_mount::copy_through_memory;
+use crate::runtime::{Mount, Worker};
 use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::types::{counted, printable};
 
@@ -40,21 +43,33 @@ pub(in crate::cli) struct ImportArguments {
     volume: Option<PathBuf>,
 }
 
-fn open(file: &Path) -> Result<OwnedFd> {
-    if file != Path::new("-") {
-        return Ok(File::open(file).map_err(|e| failure(file, e))?.into());
+fn open(file: &Path, volume: &Path) -> Result<OwnedFd> {
+    if file == Path::new("-") {
+        return through_pipe(std::io::stdin(), "standard input".to_owned());
     }
+    let opened = File::open(file).map_err(|error| failure(file, error))?;
+    let device = opened.metadata().map_err(|error| failure(file, error))?.dev();
+
+    // A daemon must not hold a file in its own mount (`runtime::own_mount`).
+    let is_own = |mount: Mount| mount.is_cairn() && is_same_directory(&mount.source, volume);
+    if Mount::of_device(device).is_some_and(is_own) {
+        return through_pipe(opened, shown(file));
+    }
+    Ok(opened.into())
+}
+
+fn through_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<OwnedFd> {
     let (from, mut to) = std::io::pipe().map_err(failed)?;
     // The thread is not joined: it stops at end of input or when the process exits.
     // A broken pipe means that the import has ended. After any other failure, it goes on to
     // report a truncated archive, so the cause is printed first.
-    let copy = move || match std::io::copy(&mut std::io::stdin().lock(), &mut to) {
+    let copy = move || match copy_through_memory(&mut input, &mut to) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            print_stderr(format_args!("cannot read standard input: {error}"));
+            print_stderr(format_args!("cannot read {name}: {error}"));
         }
         _ => {}
     };
-    Worker::new("cairn-stdin").run(copy).map_err(failed)?;
+    Worker::new("cairn-input").run(copy).map_err(failed)?;
     Ok(from.into())
 }
 
@@ -68,7 +83,8 @@ pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Res
         limit.current = limit.maximum;
         setrlimit(Resource::Nofile, limit).map_err(failed)?;
     }
-    let inputs = files.iter().map(|file| open(file)).collect::<Result<Vec<_>, _>>()?;
+    let inputs =
+        files.iter().map(|file| open(file, target.volume())).collect::<Result<Vec<_>, _>>()?;
     let mut fds = inputs.iter().map(AsRawFd::as_raw_fd);
     let fd = fds.next().ok_or_else(|| usage("name an archive"))?;
     let request = Import { path, fd, more_fds: fds.collect(), roots, as_car, salvage };

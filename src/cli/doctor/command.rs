@@ -124,6 +124,9 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
     checks.extend(cluster(target, is_mounted, output));
+    // Only a mount that has just responded is entered.
+    let responding = target.mountpoint().filter(|_| is_mounted && status.is_ok());
+    checks.extend(responding.and_then(|mountpoint| directory::file_owner(dir, &mountpoint)));
     // They may be the status's verdict already.
     let is_new = |hidden: &Finding| checks.iter().all(|one| one.detail != hidden.detail);
     let hidden = directory::hidden_files(dir).filter(is_new);

@@ -7,6 +7,7 @@ use rustix::fs::Access;
 
 use super::finding::{Check, Finding};
 use crate::cli::client::{is_same_directory, mounts};
+use crate::cli::mount::warnings::{foreign_owner, foreign_owner_advice};
 use crate::types::{ByteSize, Suggestion};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Lock;
@@ -104,4 +105,9 @@ pub(super) fn mount(dir: &Path) -> Finding {
 pub(super) fn hidden_files(dir: &Path) -> Option<Finding> {
     let hidden = HiddenFiles::of(dir)?;
     Some(Check("mountpoint").warning(hidden.problem(), hidden.remedy(dir)))
+}
+
+pub(super) fn file_owner(dir: &Path, mountpoint: &Path) -> Option<Finding> {
+    let owner = foreign_owner(mountpoint)?;
+    Some(Check("owner").warning("you cannot change the files", foreign_owner_advice(owner, dir)))
 }

@@ -71,13 +71,12 @@ const EXIT_CODES: [&str; 7] = [
     "unrepaired damage",
 ];
 
-/// The default policy keeps three copies, so the first example has two backends.
 const EXAMPLES: &str = "\
 Examples:
-  mkdir ~/data
-  cairn mount ~/data --volume ~/volume --backend /mnt/disk-b/cairn --backend /mnt/disk-c/cairn
-  cairn status ~/data
-  cairn recover --from /mnt/disk-b/cairn --volume ~/recovered     (after losing ~/volume)
+  cairn adopt ~/Pictures --backend /mnt/usb/pictures     (protects an existing folder)
+  cairn status --all
+  cairn restore ~/Pictures/holiday                       (after deleting it)
+  cairn recover --from /mnt/usb                          (on a new machine)
 
 Run `cairn help COMMAND` for a command's options. The manual is in /usr/share/doc/cairn.";
 

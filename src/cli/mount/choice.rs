@@ -11,7 +11,7 @@ use crate::runtime::is_closed;
 use crate::types::Suggestion;
 use crate::types::error::{Error, Result, not_found, usage};
 use crate::volume::identity::Identity;
-use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::volume::mountpoint::adopted::{AdoptedFolder, was_adopted};
 use crate::volume::mountpoint::memory::{
     remember, remembered, with_same_identity, with_same_owner,
 };
@@ -47,11 +47,10 @@ impl Choice {
             || [&request.follow, &request.cluster, &options.follow, &options.cluster]
                 .iter()
                 .any(|url| url.is_some());
-        let creates_default = !is_named
-            && !Identity::exists(&usual)
-            && request.backends.is_empty()
-            && !options.create;
-        if creates_default && last.is_none() && mountpoint.metadata().is_ok_and(|at| is_closed(&at))
+        let falls_to_default = !is_named && request.backends.is_empty() && !options.create;
+        if falls_to_default
+            && last.is_none()
+            && mountpoint.metadata().is_ok_and(|at| is_closed(&at))
         {
             return Err(not_found(format!(
                 "{} is closed like the mountpoint of an adopted folder, but remembers no volume\n\
@@ -65,6 +64,7 @@ impl Choice {
         };
         // Any other volume would make an adopted folder look empty.
         let is_adopted = AdoptedFolder::of_volume(&last).is_some_and(|one| one.is_at(mountpoint))
+            || was_adopted(&last, mountpoint)
             || Transition::Adopting.folder(&last).is_ok_and(|folder| folder.is_some());
         match (Identity::exists(&usual) && !is_adopted, Identity::exists(&last)) {
             (true, true) => {

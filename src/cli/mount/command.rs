@@ -16,8 +16,10 @@ use serde::Serialize;
 use super::choice::Choice;
 use super::options::Options;
 use super::sharing::{prepare_shared, sharing_of};
+use super::supervision::{mount_through_unit, report_failure};
 use super::warnings::{
-    warn_if_not_empty, warn_of_shared_devices, warn_of_too_few_stores, warn_of_unmet_policy,
+    warn_if_not_empty, warn_of_foreign_owner, warn_of_shared_devices, warn_of_too_few_stores,
+    warn_of_unmet_policy,
 };
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::backends::BackendSpec;
@@ -40,6 +42,7 @@ use crate::telemetry::{LogFormat, init_logging};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::named_path;
 use crate::volume::identity::{Identity, Lock};
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::owner::{Ownership, ownership};
@@ -70,6 +73,10 @@ pub(crate) fn mount(
         super::allocator::reexec_with_settings();
     }
     let result = mount_with_options(request, level, format, output);
+    let is_unit = request.remembered && request.foreground;
+    if let Some(failure) = result.as_ref().err().filter(|_| is_unit) {
+        report_failure(&request.mountpoint, failure);
+    }
     if let (Err(failure), Some(ready)) = (&result, &request.ready) {
         // Forward the error for the parent to print; this process's stderr is the log file.
         let text = format!(
@@ -119,6 +126,9 @@ fn mount_with_options(
     if !mode.read_only && Identity::exists(&dir) {
         Transition::Adopting.refuse(&dir)?;
     }
+    if !mode.read_only && matches!(sharing, Sharing::None) {
+        AdoptedFolder::recognize(&dir, &mountpoint);
+    }
     let intent = match (mode.read_only, request.take_over || options.take_over) {
         (true, _) => Intent::Follow,
         (false, true) => Intent::TakeOver,
@@ -135,7 +145,10 @@ fn mount_with_options(
             Sharing::Cluster(cluster) => cluster.store.as_ref().and_then(BackendSpec::path),
             _ => None,
         };
-        spawn(&dir, &mountpoint, store.as_deref(), request, level, format)?;
+        let sets_log = level.is_some() || format.is_some();
+        if sets_log || !mount_through_unit(request, &dir, output) {
+            spawn(&dir, &mountpoint, store.as_deref(), request, level, format)?;
+        }
         if !mode.read_only {
             choice.remember_at(&mountpoint);
         }
@@ -150,6 +163,9 @@ fn mount_with_options(
         }
         if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
             warn_of_shared_devices(&dir);
+        }
+        if !request.quiet {
+            warn_of_foreign_owner(&mountpoint, &dir, output);
         }
         if store.is_some() && !request.quiet {
             warn_of_too_few_stores(&dir, output);

@@ -6,5 +6,7 @@ pub(super) mod command;
 pub(super) mod helper;
 mod options;
 mod sharing;
+mod supervision;
+pub(super) mod unit;
 pub(super) mod unmount;
-mod warnings;
+pub(super) mod warnings;

@@ -17,6 +17,7 @@ use crate::runtime::{Shutdown, uses_below};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::printable;
 use crate::volume::identity::{Identity, Lock};
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 
 /// How long an unmount waits for the daemon to exit.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
@@ -86,6 +87,7 @@ pub(crate) fn umount(
     // Rounded up, because a timeout of 0 does not wait at all.
     let timeout_s =
         timeout.map(|time| time.as_secs().saturating_add((time.subsec_nanos() > 0).into()));
+    let mountpoint = Target::of_volume(Some(dir.clone()))?.mountpoint();
     let mut bar = output.progress();
     let message = Message::new(&Unmount { force, timeout_s })?;
     let response =
@@ -106,6 +108,8 @@ pub(crate) fn umount(
             checkpoint: None,
         }
     };
+    // The daemon may have been one of an earlier release.
+    mountpoint.inspect(|mountpoint| AdoptedFolder::recognize(&dir, mountpoint));
     await_exit(&dir)?;
     output.sentence(&outcome, &outcome.describe(&dir));
     if let UnmountOutcome::Unmounted(Unmounted { note: Some(note), .. }) = &outcome {

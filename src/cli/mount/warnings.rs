@@ -1,10 +1,13 @@
 //! The warnings of `cairn mount` about a set-up that protects less than it seems to.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+
+use rustix::fs::Access;
 
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, print_stderr};
-use crate::config::{LocalRole, Settings};
+use crate::config::{FORMER_OWNER_KEY, FileOwner, LocalRole, Settings};
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::protocol::request::{Message, decode};
@@ -14,7 +17,7 @@ use crate::types::{BackendId, Suggestion, counted};
 use crate::volume::mountpoint::transition::Transition;
 
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
-    // The files of a folder that has left its volume cannot be adopted into it again.
+    // A volume that has left this folder is read-only, and has the same files.
     if matches!(Transition::Left.folder(volume), Ok(Some(left)) if is_same_directory(&left, mountpoint))
     {
         return;
@@ -27,6 +30,33 @@ pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
             mountpoint.display(),
             Suggestion::cairn("adopt").path(mountpoint).on(volume)
         ));
+    }
+}
+
+/// Describes files that belong to `owner`, and how this user takes them over.
+pub(crate) fn foreign_owner_advice(owner: FileOwner, volume: &Path) -> String {
+    let set = Suggestion::cairn("config set").arg(format!("{FORMER_OWNER_KEY}={owner}")).on(volume);
+    format!(
+        "the files belong to uid {}, which is not yours; to make them yours from the next mount on, \
+         run {set}",
+        owner.uid
+    )
+}
+
+/// Returns the owner of a mount's top directory, if this user is locked out of it.
+pub(crate) fn foreign_owner(mountpoint: &Path) -> Option<FileOwner> {
+    if rustix::process::geteuid().is_root() {
+        return None;
+    }
+    let top = mountpoint.metadata().ok()?;
+    let owner = FileOwner { uid: top.uid(), gid: top.gid() };
+    let is_locked_out = rustix::fs::access(mountpoint, Access::READ_OK | Access::WRITE_OK).is_err();
+    (owner.is_foreign() && is_locked_out).then_some(owner)
+}
+
+pub(super) fn warn_of_foreign_owner(mountpoint: &Path, volume: &Path, output: &Output) {
+    if let Some(owner) = foreign_owner(mountpoint) {
+        output.note(&format!("warning: {}", foreign_owner_advice(owner, volume)));
     }
 }
 

@@ -16,7 +16,8 @@ use tempfile::TempDir;
 
 use super::shown;
 use crate::cli::args::path::expand_home;
-use crate::runtime::{Directory, Worker, descriptor_path, if_exists, open_entry};
+use crate::runtime::own_mount::copy_through_memory;
+use crate::runtime::{Directory, Mount, Worker, descriptor_path, if_exists, open_entry};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 
 /// The kernel's limit on the links in one path.
@@ -180,7 +181,15 @@ fn replace<T>(
     let out = unnamed.map_or_else(|| options.create_new(true).open(&temporary), Ok);
     let out = out.map_err(cannot_write)?;
 
-    let written = write(out.as_raw_fd()).and_then(|summary| {
+    // A daemon must not hold a file in its own mount (`runtime::own_mount`).
+    let mount = Mount::of_device(out.metadata().map_err(cannot_write)?.dev());
+    let written = if mount.is_some_and(|mount| mount.is_cairn()) {
+        out.try_clone().map_err(cannot_write).and_then(|copy| write_through(path, copy, write))
+    } else {
+        write(out.as_raw_fd())
+    };
+
+    let written = written.and_then(|summary| {
         if is_unnamed {
             let linked =
                 linkat(CWD, descriptor_path(&out), CWD, &temporary, AtFlags::SYMLINK_FOLLOW);
@@ -217,8 +226,9 @@ fn sync_if_possible(file: &File) -> io::Result<()> {
 /// offset of a redirected stream (`>> all.car`), and fail for a tape that is open.
 fn write_through<T>(path: &Path, mut out: File, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
     let (mut from, to) = io::pipe().map_err(failed)?;
-    let copy = Worker::new("cairn-output")
-        .spawn(move || io::copy(&mut from, &mut out).and_then(|_| sync_if_possible(&out)));
+    let copy = Worker::new("cairn-output").spawn(move || {
+        copy_through_memory(&mut from, &mut out).and_then(|_| sync_if_possible(&out))
+    });
     let copy = copy.map_err(failed)?;
 
     let written = write(to.as_raw_fd());

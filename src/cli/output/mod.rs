@@ -35,12 +35,27 @@ pub(super) fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
+/// Asks a question, and returns the answer without surrounding space. `None` is the end of the input.
+pub(super) fn ask_for_text(question: &str) -> std::io::Result<Option<String>> {
+    print_stderr(question);
+    let mut answer = String::new();
+    let length = std::io::stdin().read_line(&mut answer)?;
+    Ok((length > 0).then(|| answer.trim().to_owned()))
+}
+
+fn is_yes(answer: &str) -> bool {
+    matches!(answer.to_lowercase().as_str(), "y" | "yes")
+}
+
 /// Asks a question whose default answer is no.
 pub(super) fn ask(question: &str) -> std::io::Result<bool> {
-    print_stderr(format_args!("{question} [y/N]"));
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    Ok(ask_for_text(&format!("{question} [y/N]"))?.is_some_and(|answer| is_yes(&answer)))
+}
+
+/// Asks a question whose default answer is yes.
+pub(super) fn propose(question: &str) -> std::io::Result<bool> {
+    let answer = ask_for_text(&format!("{question} [Y/n]"))?;
+    Ok(answer.is_some_and(|answer| answer.is_empty() || is_yes(&answer)))
 }
 
 /// Prints how often each collapsed log line was repeated.

@@ -4,11 +4,14 @@
 //! line, at intervals that double up to a limit.
 
 use std::io::IsTerminal;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle, WeakProgressBar};
+use parking_lot::Mutex;
 
 use crate::protocol::handler::ProgressReport;
+use crate::runtime::{Shutdown, Worker};
 use crate::types::input::duration::format_duration;
 use crate::types::{ByteSize, grouped};
 
@@ -20,6 +23,38 @@ const LONGEST_INTERVAL: Duration = Duration::from_mins(10);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// A rate measured over less than this is too noisy to show.
 const SHORTEST_SAMPLE: Duration = Duration::from_secs(1);
+
+/// After this long without progress, the rate and the time left are no longer shown.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// The latest report that has advanced.
+struct Advance {
+    report: ProgressReport,
+    at: Instant,
+}
+
+impl Advance {
+    /// Returns the text to show instead of the rate, if the work has stalled.
+    fn stall(&self, now: Instant) -> Option<String> {
+        let idle = now.saturating_duration_since(self.at);
+        let what = split_pace(&self.report.what).0.to_owned();
+        let amount = describe(&ProgressReport { what, ..self.report }, 0, Duration::ZERO);
+        (idle >= STALLED_AFTER)
+            .then(|| format!("{amount}, no progress for {}", format_duration(idle)))
+    }
+}
+
+/// Shows a stall on a terminal. Work that hangs sends no report that could.
+fn watch_for_stall(bar: &WeakProgressBar, advance: &Weak<Mutex<Option<Advance>>>) {
+    while !Shutdown::default().wait(SHORTEST_SAMPLE)
+        && let Some((bar, advance)) = bar.upgrade().zip(advance.upgrade())
+    {
+        let stall = advance.lock().as_ref().and_then(|advance| advance.stall(Instant::now()));
+        if let Some(text) = stall.filter(|_| !bar.is_finished()) {
+            bar.set_message(text);
+        }
+    }
+}
 
 /// The first report of one kind of item, from which the rate is measured.
 struct Phase {
@@ -35,6 +70,7 @@ pub(crate) struct Progress {
     next_update: Option<Instant>,
     interval: Duration,
     phase: Option<Phase>,
+    advance: Arc<Mutex<Option<Advance>>>,
     waits_for: String,
     print: fn(&str),
 }
@@ -49,7 +85,18 @@ impl Progress {
         });
         let delay = if bar.is_some() { Duration::ZERO } else { FIRST_INTERVAL };
         let next_update = visible.then(|| Instant::now() + delay);
-        Self { bar, next_update, interval: delay, phase: None, waits_for: String::new(), print }
+
+        let advance = Arc::default();
+        if let Some(bar) = bar.as_ref().map(ProgressBar::downgrade) {
+            let advance = Arc::downgrade(&advance);
+            let watch = move || watch_for_stall(&bar, &advance);
+            if let Err(error) = Worker::new("cairn-progress").run(watch) {
+                tracing::debug!(%error, "a stall will not be shown");
+            }
+        }
+
+        let waits_for = String::new();
+        Self { bar, next_update, interval: delay, phase: None, advance, waits_for, print }
     }
 
     /// Shows a step whose amount of work is unknown, on a terminal only.
@@ -76,6 +123,7 @@ impl Progress {
                 self.suspend(|| (self.print)(&report.what));
                 self.step("waiting");
             }
+            *self.advance.lock() = None;
         } else if report.done == 0 && report.total.is_none() {
             // "0 files listed" would read like a result.
             self.step("starting");
@@ -90,6 +138,14 @@ impl Progress {
         self.phase.take_if(|phase| phase.label != label || report.done < phase.done);
         let start = || Phase { label: label.to_owned(), started: now, done: report.done };
         let phase = self.phase.get_or_insert_with(start);
+
+        let mut advance = self.advance.lock();
+        let is_same = |last: &Advance| {
+            last.report.done == report.done && split_pace(&last.report.what).0 == label
+        };
+        advance.take_if(|last| !is_same(last));
+        let advance = advance.get_or_insert_with(|| Advance { report: report.clone(), at: now });
+
         if now < self.next_update? {
             return None;
         }
@@ -101,7 +157,8 @@ impl Progress {
             },
         );
         self.next_update = Some(now + self.interval);
-        Some(describe(report, report.done - phase.done, now - phase.started))
+        let stall = advance.stall(now);
+        stall.or_else(|| Some(describe(report, report.done - phase.done, now - phase.started)))
     }
 
     /// Removes the display from the terminal.
@@ -180,6 +237,22 @@ mod tests {
             after_10s(report("files healed, 2.0 MiB/s, 5s left", 1, Some(4))),
             "1 of 4 files healed (25%), 2.0 MiB/s, 5s left"
         );
+    }
+
+    #[test]
+    fn stalled_work_shows_no_rate() {
+        let start = Instant::now();
+        let mut progress = Progress::new(false, |_| {});
+        progress.next_update = Some(start);
+        let mut shown_at = |second, done| {
+            let now = start + Duration::from_secs(second);
+            progress.update(&report("files", done, Some(100)), now).unwrap()
+        };
+
+        shown_at(0, 0);
+        assert_eq!(shown_at(5, 50), "50 of 100 files (50%), 10/s, 5s left");
+        assert_eq!(shown_at(45, 50), "50 of 100 files (50%), no progress for 40s");
+        assert_eq!(shown_at(60, 60), "60 of 100 files (60%), 1/s, 40s left");
     }
 
     #[test]

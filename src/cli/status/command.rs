@@ -4,24 +4,25 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
+use super::folders::{has_folders, status_of_all};
+use super::query::{check_code, query, state_label};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::backend::table::{encryption_label, print_table};
 use crate::cli::client::Target;
-use crate::cli::output::{Output, line, or_dash, shown};
+use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::operations::backup::BackupRecord;
-use crate::protocol::operations::status::report::{Alarm, GetStatus, VolumeState};
+use crate::protocol::operations::status::report::{Alarm, VolumeState};
 use crate::protocol::operations::status::safety::{BackendCoverage, Safety, lag_text};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
-use crate::replication::{BackendState, MASS_CHANGE, WHOLE_POINT_ALARM};
+use crate::replication::BackendState;
 use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
 use crate::volume::file_names::printable_once;
-use crate::volume::safety::BACKUP_LOCK_ALARM;
-use crate::volume::schedule_log::ALARM_PREFIX;
+use crate::volume::safety::alarm_title;
 
 /// Width of the column of labels, including the gap after it.
 const LABEL_WIDTH: usize = 12;
@@ -37,38 +38,26 @@ pub(crate) fn status(
     verbose: bool,
     output: &Output,
 ) -> Result<()> {
-    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?.for_monitoring();
-    let dead_mount = target.dead_mount();
-    let mut status = target.call(&GetStatus {}, output)?;
-    if let Some(mountpoint) = dead_mount {
-        report_dead_mount(&mut status, &mountpoint, target.volume());
-    }
+    let names_none = target.mountpoint.is_none()
+        && target.volume.is_none()
+        && std::env::var_os("CAIRN_VOLUME").is_none_or(|dir| dir.is_empty());
+    let lists_folders = names_none && !output.is_json() && std::io::stdout().is_terminal();
+    let target = match Target::of_volume_or_path(target.mountpoint, target.volume) {
+        Err(error) if error.code == ErrorCode::NotFound && lists_folders && has_folders() => {
+            return status_of_all(check, output);
+        }
+        target => target?.for_monitoring(),
+    };
 
+    let status = query(&target, output)?;
     if !output.printed_json(&status) {
         let wraps = std::io::stdout().is_terminal();
         Report { status: &status, dir: target.volume(), verbose, wraps }.print();
     }
-    if !check || status.state == VolumeState::Ok {
-        return Ok(());
+    match check_code(&status) {
+        Some(code) if check => Err(Error::new(code, status.summary)),
+        _ => Ok(()),
     }
-    let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
-    let stuck = conditions.any(|condition| condition.kind.needs_operator());
-    Err(Error::new(if stuck { ErrorCode::Damaged } else { ErrorCode::Degraded }, status.summary))
-}
-
-/// Puts a mount without a daemon first in the verdict. The volume itself cannot know of it.
-fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path) {
-    let problem =
-        format!("The daemon of {} has exited, so no file opens there.", shown(mountpoint));
-    if status.state == VolumeState::Ok {
-        status.state = VolumeState::Degraded;
-        status.summary = problem;
-    } else {
-        status.summary = format!("{problem} {}", status.summary);
-    }
-
-    let mount = Suggestion::cairn("mount").path(mountpoint).on(volume);
-    status.next_step = Some(format!("Run {mount}; daemon.log in the volume may have the cause."));
 }
 
 /// The text form of a status: the verdict, what needs attention, counters, and backends.
@@ -131,7 +120,8 @@ impl Report<'_> {
         } else {
             format!(" ({})", names.join(", "))
         };
-        self.field("state", &format!("{}{names}", status.state.as_str()));
+        let state = if self.verbose { status.state.as_str() } else { state_label(status) };
+        self.field("state", &format!("{state}{names}"));
         self.field("", &status.summary);
         let others = conditions().filter(|one| !status.summary.contains(&one.detail));
         self.list("", others.map(|one| one.detail.clone()));
@@ -173,7 +163,7 @@ impl Report<'_> {
         if self.verbose {
             return format!("{kind} {subject} since {since}: {detail}; {advice}");
         }
-        let heading = format!("{} (since {since})", alarm_title(alarm));
+        let heading = format!("{} (since {since})", alarm_title(kind, subject));
         let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
         if !self.status.summary.contains(first_clause) {
             return format!("{heading}: {detail}");
@@ -235,10 +225,44 @@ impl Report<'_> {
         self.list("whole", shown.filter_map(describe));
     }
 
+    /// Prints how many files lack copies. With `--verbose`, prints the counts of the pins instead.
+    fn print_copies(&self) {
+        let VolumeStatus { pins, backends, wanted_places, .. } = self.status;
+        let is_counted_while_down = |backend: &Location| {
+            backend.state == BackendState::Down && backend.is_counted() && backend.copies > 0
+        };
+        let counts_unreachable = backends.iter().any(is_counted_while_down);
+        let remark = if counts_unreachable { ", counting unreachable copies" } else { "" };
+
+        if self.verbose {
+            let counts = [
+                (pins.at_target, "at target"),
+                (pins.below_target, "below target"),
+                (pins.below_min, "below min"),
+                (pins.over_max, "over max"),
+                (pins.unverified, "unverified"),
+            ];
+            let counts = counts.map(|(count, name)| format!("{} {name}", grouped(count)));
+            let total = counted(pins.total, "distinct file", "distinct files");
+            return self.field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
+        }
+
+        let wanted = format!("{wanted_places} wanted of each file");
+        let lacking = match pins.below_min + pins.below_target {
+            0 => "no file has fewer".to_owned(),
+            count => {
+                format!("{} fewer", counted(count, "distinct file has", "distinct files have"))
+            }
+        };
+        self.field("copies", &format!("{wanted}; {lacking}{remark}"));
+    }
+
     fn print_counters(&self) {
-        let VolumeStatus { files, bytes, policy, pins, queue, moves, .. } = self.status;
+        let VolumeStatus { files, bytes, policy, queue, moves, .. } = self.status;
         self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
-        self.field("policy", policy);
+        if self.verbose {
+            self.field("policy", policy);
+        }
         self.print_backups();
         self.print_recovery_check();
         self.print_whole_states();
@@ -252,28 +276,7 @@ impl Report<'_> {
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
             return self.field("following", &following.to_string());
         }
-        let counts = [
-            (pins.at_target, "at target"),
-            (pins.below_target, "below target"),
-            (pins.below_min, "below min"),
-            (pins.over_max, "over max"),
-            (pins.unverified, "unverified"),
-        ];
-        let counts = counts.iter().filter(|(count, _)| self.verbose || *count > 0);
-        let counts: Vec<String> =
-            counts.map(|(count, name)| format!("{} {name}", grouped(*count))).collect();
-        if !counts.is_empty() {
-            let is_counted_while_down = |backend: &Location| {
-                backend.state == BackendState::Down && backend.is_counted() && backend.copies > 0
-            };
-            let remark = if self.status.backends.iter().any(is_counted_while_down) {
-                ", counting unreachable copies"
-            } else {
-                ""
-            };
-            let total = counted(pins.total, "distinct file", "distinct files");
-            self.field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
-        }
+        self.print_copies();
 
         let mut parts = vec![match (queue.pending, queue.failed) {
             (0, 0) => "empty".to_owned(),
@@ -378,37 +381,6 @@ impl Report<'_> {
         print_table(backends);
         self.explain_local_usage();
     }
-}
-
-/// Says what an alarm is about. Its kind does not, because several conditions share one.
-fn alarm_title(alarm: &Alarm) -> String {
-    let subject = alarm.subject.as_str();
-    if let Some(name) = subject.strip_prefix(ALARM_PREFIX) {
-        return format!("Schedule \"{name}\" needs attention");
-    }
-    let title = match (alarm.alarm.as_str(), subject) {
-        ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
-        _ if subject.starts_with(MASS_CHANGE) => "Many files were changed at once",
-        _ if subject.starts_with(BACKUP_LOCK_ALARM) => "The locks of a backup were not renewed",
-        _ if subject.ends_with(WHOLE_POINT_ALARM) => "A backend cannot catch up",
-        _ if subject.contains('/') => "A backend needs attention",
-        ("capacity", "volume") => "The volume has reached its size threshold",
-        ("capacity", "cache") => "The cache is over its limit",
-        ("capacity", id) => return format!("High space usage on \"{id}\""),
-        ("cost", _) => "Costs are above the ceiling",
-        ("below_min", "volume") => "Files have too few copies",
-        (_, "fenced") => "This mount no longer owns the volume",
-        (_, "conflict") => "Two machines changed this volume",
-        (_, "no_leader") => "No leader",
-        (_, "no_successor") => "A failover would fail",
-        (_, "unreadable_files") => "Some files cannot be read",
-        (_, "checkpoint_not_replicated") => "No reachable backend is up to date",
-        (_, "recovery_check_failed") => "A recovery check failed",
-        // A file's alarm has a CID as its subject, and its detail starts with the path.
-        ("corrupt", _) if alarm.detail.starts_with('/') => "A file is damaged",
-        (kind, _) => return format!("{kind} {subject}"),
-    };
-    title.to_owned()
 }
 
 /// Returns a backend's health, followed by the modes that restrict it.

@@ -2,6 +2,8 @@
 
 pub(super) mod command;
 pub(super) mod events;
+pub(super) mod folders;
 pub(super) mod history;
 pub(super) mod info;
+mod query;
 pub(super) mod stats;

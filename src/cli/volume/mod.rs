@@ -7,6 +7,7 @@ mod confirm;
 pub(super) mod conflict;
 pub(super) mod fsck;
 pub(super) mod gc;
+mod new_machine;
 pub(super) mod recover;
 pub(super) mod setup;
 mod whole_state;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Serialize;
 
+use super::new_machine::{choose_folders, converses, offer_mount, settle_owner, unused_volume};
 use super::setup::volume_dir;
 use super::whole_state::{self, WholeReport};
 use crate::backends::BackendSpec;
@@ -22,7 +23,9 @@ use crate::types::{
     BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
 };
 use crate::volume::RecoverOptions;
+use crate::volume::identity::Identity;
 use crate::volume::owner::own_new_volume;
+use crate::volume::recovery::held_folders::folders_below;
 use crate::volume::recovery::whole::{Wanted, WholeState};
 use crate::volume::recovery::{Recovery, existing_volumes};
 use crate::volume::startup::Intent;
@@ -90,13 +93,35 @@ fn options_of(request: &Recover) -> Result<RecoverOptions> {
 
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     let options = options_of(request)?;
-    let dir = own_new_volume(&volume_dir(request.volume.as_ref())?)?;
-    let wanted = if request.whole { Wanted::Whole } else { Wanted::Newest };
+    let mut dir = volume_dir(request.volume.as_ref())?;
+    if !request.names_volume() && converses(output) && Identity::exists(&dir) {
+        dir = unused_volume(&request.from, None)?;
+    }
+
+    let Err(failure) = recover_into(request, &options, &dir, output) else { return Ok(()) };
+    match folders_below(&request.from, &failure) {
+        Ok(folders) if folders.is_empty() => Err(failure),
+        Ok(folders) => choose_folders(request, &folders, output, |folder, dir| {
+            let volume_id = folder.volume.or(options.volume_id);
+            let options = RecoverOptions { from: folder.url.clone(), volume_id, ..options };
+            recover_into(request, &options, dir, &Output::new(false))
+        }),
+        Err(error) => Err(failure.with_hint(format!("what is below it cannot be listed: {error}"))),
+    }
+}
+
+fn recover_into(
+    request: &Recover,
+    options: &RecoverOptions,
+    dir: &Path,
+    output: &Output,
+) -> Result<()> {
+    let dir = own_new_volume(dir)?;
 
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
     let ask = || progress.suspend(|| request.unlock.credential());
-    let recovery = crate::volume::recovery::recover(&dir, &options, wanted, &ask)?;
+    let recovery = crate::volume::recovery::recover(&dir, options, request.wanted(), &ask)?;
     drop(progress);
     print_repeats();
     if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
@@ -162,6 +187,8 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
         Some(state) => report_whole_files(state, is_verified),
         None => report_files(&recovery, &dir, readable, is_verified),
     }
+    settle_owner(recovery.owner, request.map_owner, &dir, output)?;
+
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|error| {
         if at.is_none() {
@@ -171,6 +198,13 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
             error.after("the volume was recovered, but not all of its files were downloaded");
         error.with_hint(format!("to use the files that are readable, run {mount}"))
     })?;
+    let outcome = outcome_of(request, &recovery, restored.as_ref(), &dir, output);
+    let folder = recovery.folder.as_deref();
+    // After damage, the user should read the report before anything else happens.
+    if outcome.is_ok() && converses(output) && offer_mount(&options.from, folder, &dir, output)? {
+        return Ok(());
+    }
+
     if !output.is_json() {
         line(match fetched {
             Some(_) => "All file data was downloaded. Next, mount the volume:",
@@ -178,12 +212,23 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
         });
         line(&format!("  {}", mount.line()));
     }
-    restored.as_ref().map_or(Ok(()), restore_outcome)?;
-    if let Some(state) = whole {
+    outcome
+}
+
+/// Fails if the recovered volume is not all that the user can expect.
+fn outcome_of(
+    request: &Recover,
+    recovery: &Recovery,
+    restored: Option<&RestoredPath>,
+    dir: &Path,
+    output: &Output,
+) -> Result<()> {
+    restored.map_or(Ok(()), restore_outcome)?;
+    if let Some(state) = recovery.wholeness.whole.as_ref().filter(|_| request.whole) {
         return whole_state::outcome_of_whole(state);
     }
     if request.at.is_none() {
-        whole_state::outcome_of_newest(&recovery.wholeness, wanted, &dir, output)?;
+        whole_state::outcome_of_newest(&recovery.wholeness, request.wanted(), dir, output)?;
     }
     if recovery.has_lost_data() {
         let text = "the volume was recovered and can be mounted, but the backends have lost or \
@@ -378,10 +423,10 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --whole"
+    after_help = "Examples:\n  cairn recover --from /mnt/disk-b     (lists the folders on that disk)\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --whole\n\nAt a terminal, it goes on to offer the mount, autostart and the schedules."
 )]
 pub(crate) struct Recover {
-    /// One of the volume's backends. The others are found through it; none is written to.
+    /// One of the volume's backends, or a disk or bucket with such. The others are found through it; none is written to.
     #[arg(long, value_name = "URL")]
     pub from: String,
     #[arg(from_global)]
@@ -398,8 +443,21 @@ pub(crate) struct Recover {
     /// Download all content now instead of on first read.
     #[arg(long)]
     pub full: bool,
+    /// Show the files as yours if your user id differs from their owner's.
+    #[arg(long)]
+    pub map_owner: bool,
     #[command(flatten)]
     pub local: Local,
     #[command(flatten)]
     pub unlock: UnlockOptions,
+}
+
+impl Recover {
+    fn wanted(&self) -> Wanted {
+        if self.whole { Wanted::Whole } else { Wanted::Newest }
+    }
+
+    pub(super) fn names_volume(&self) -> bool {
+        self.volume.is_some() || std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
+    }
 }

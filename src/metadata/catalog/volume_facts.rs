@@ -12,6 +12,9 @@ use crate::types::{BackendId, Timestamp};
 
 /// Exists if the volume has taken over a folder.
 const ADOPTED: &[u8] = b"X\0\0\0\0\0\0\0\0a";
+/// The fields of a [`Departure`].
+const DEPARTURE: [&[u8]; 3] =
+    [b"X\0\0\0\0\0\0\0\0bf", b"X\0\0\0\0\0\0\0\0bc", b"X\0\0\0\0\0\0\0\0bw"];
 /// Followed by the id of a backend that is being drained.
 const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
 /// A Unix time after which no write was acknowledged without its replicas.
@@ -21,6 +24,17 @@ const LEAD_S: u64 = 10;
 
 fn draining_key(id: &BackendId) -> Vec<u8> {
     [DRAINING, id.as_str().as_bytes()].concat()
+}
+
+/// The record of the last `cairn leave`, until the volume has a folder again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Departure {
+    /// A hash that identifies the folder's directory.
+    pub folder: u64,
+    /// The latest ctime in the volume, in nanoseconds of Unix time.
+    pub last_change_ns: u64,
+    /// A hash that identifies the volume directory.
+    pub writer: u64,
 }
 
 component! {
@@ -40,6 +54,32 @@ impl VolumeFacts {
         }
         self.db.run(|tx| {
             tx.put(ADOPTED.to_vec(), &1u64);
+            Ok(())
+        })
+    }
+
+    pub fn departure(&self) -> Result<Option<Departure>> {
+        let [folder, last_change_ns, writer] = DEPARTURE.map(|key| self.db.row::<u64>(key));
+        Ok(match (folder?, last_change_ns?, writer?) {
+            (Some(folder), Some(last_change_ns), Some(writer)) => {
+                Some(Departure { folder, last_change_ns, writer })
+            }
+            _ => None,
+        })
+    }
+
+    pub fn note_departure(&self, record: Option<Departure>) -> Result<()> {
+        if self.departure()? == record {
+            return Ok(());
+        }
+        let values = record.map(|record| [record.folder, record.last_change_ns, record.writer]);
+        self.db.run(|tx| {
+            for (index, key) in DEPARTURE.into_iter().enumerate() {
+                match values {
+                    Some(values) => tx.put(key.to_vec(), &values[index]),
+                    None => tx.remove(key.to_vec()),
+                }
+            }
             Ok(())
         })
     }

@@ -209,19 +209,21 @@ pub(crate) struct VolumeSummary {
     newest: Option<(Timestamp, u64, u64)>,
 }
 
-impl std::fmt::Display for VolumeSummary {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl VolumeSummary {
+    /// Describes the newest state.
+    pub fn contents(&self) -> String {
         let Some((written, files, bytes)) = self.newest else {
-            return write!(f, "{} (no readable manifest)", self.id);
+            return "no readable manifest".to_owned();
         };
         let written = humantime::format_rfc3339_seconds(written.to_system());
         let files = crate::types::counted(files, "file", "files");
-        write!(
-            f,
-            "{} (last written {written}, {files}, {})",
-            self.id,
-            crate::types::ByteSize(bytes)
-        )
+        format!("last written {written}, {files}, {}", crate::types::ByteSize(bytes))
+    }
+}
+
+impl std::fmt::Display for VolumeSummary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.id, self.contents())
     }
 }
 

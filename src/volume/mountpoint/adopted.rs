@@ -7,26 +7,34 @@ use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
-use std::time::SystemTime;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use super::beside::name_for;
+use super::memory::remembered;
 use crate::runtime::{Directory, Mount, Reopened, descriptor_path, is_closed, replace_file};
+use crate::types::named_path;
+use crate::volume::identity::Identity;
 
 const FILE: &str = "folder.json";
+/// The longest time between the end of an adoption and its mount.
+const AT_ONCE: Duration = Duration::from_mins(1);
+/// How many entries of the store are searched for one that is older than the mountpoint.
+const SAMPLE: usize = 256;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AdoptedFolder {
     path: OsString,
-    /// With `created`, it identifies the directory after a rename of its parent.
+    /// With `created`, it identifies the directory after a rename.
     inode: u64,
     created: Option<SystemTime>,
 }
 
 impl AdoptedFolder {
     /// Returns `None` also for a recovered volume until it is mounted, and for one that release
-    /// 95125673 adopted until that command is repeated.
+    /// 95125673 adopted until [`Self::recognize`] has seen it.
     pub fn of_volume(volume: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()
     }
@@ -41,17 +49,36 @@ impl AdoptedFolder {
         Path::new(&self.path)
     }
 
+    /// Returns the path for another machine, where the home directory may have another name.
+    pub fn portable_path(&self) -> Option<String> {
+        let home = std::env::home_dir().filter(|home| home.parent().is_some());
+        let in_home = home.and_then(|home| self.path().strip_prefix(home).ok());
+        let path = in_home.map_or_else(|| self.path().to_owned(), |rest| Path::new("~").join(rest));
+        path.into_os_string().into_string().ok()
+    }
+
     fn is_same(&self, other: &Self) -> bool {
+        // An inode number alone may have been reused.
+        let is_confirmed =
+            self.created.is_some() || self.path().file_name() == other.path().file_name();
         self.path == other.path
-            || (self.inode == other.inode
-                && self.created == other.created
-                && self.path().file_name() == other.path().file_name())
+            || (self.inode == other.inode && self.created == other.created && is_confirmed)
     }
 
     /// Returns whether the unmounted `directory` is this folder.
     pub fn is_at(&self, directory: &Path) -> bool {
         let found = Directory::open(directory).and_then(|opened| Self::describe(&opened));
         found.is_ok_and(|found| self.is_same(&found))
+    }
+
+    /// Closes the unmounted `mountpoint` if release 95125673, which kept no record, has adopted it.
+    pub fn recognize(volume: &Path, mountpoint: &Path) {
+        if volume.join(FILE).exists() || !was_adopted(volume, mountpoint) {
+            return;
+        }
+        if let Err(error) = Self::close_for_mount(volume, mountpoint) {
+            tracing::warn!(%error, "cannot close the mountpoint, so it looks empty while unmounted");
+        }
     }
 
     /// Records `directory` as the volume's folder, and closes it.
@@ -95,4 +122,49 @@ impl AdoptedFolder {
         }
         Self::close(volume, &directory).map(|()| Some(directory))
     }
+}
+
+/// Returns whether `mountpoint` has the traces of an adoption into `volume` by release 95125673.
+pub(crate) fn was_adopted(volume: &Path, mountpoint: &Path) -> bool {
+    let is_elsewhere = |other: PathBuf| other.canonicalize().ok() != volume.canonicalize().ok();
+    let Ok(identity) = Identity::load(volume) else { return false };
+    let Ok(path) = mountpoint.canonicalize() else { return false };
+    // The times of a mount's top directory are those of its volume.
+    let is_covered =
+        |mounts: Vec<Mount>| Mount::containing(&path, &mounts).is_some_and(Mount::is_cairn);
+    if Mount::all().is_ok_and(is_covered) || remembered(&path).is_some_and(is_elsewhere) {
+        return false;
+    }
+
+    // Only an adoption chooses this name.
+    let is_beside = path.file_name().map(name_for).as_deref() == named_path(volume).file_name();
+    is_beside || was_renewed(volume, identity.created.to_system(), &path).unwrap_or(false)
+}
+
+/// That release filled the volume, replaced the emptied folder with a new directory, gave it the
+/// times of the old one, and mounted the volume at once.
+fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> io::Result<bool> {
+    let found = directory.metadata()?;
+    let created = found.created()?;
+    if (volume_created..created).contains(&found.modified()?) {
+        return Ok(true);
+    }
+
+    // Both times may fall into one tick of the kernel's clock, as they do after any `mkdir`.
+    let birth_of = |name: &str| volume.join(name).metadata()?.created();
+    let is_recovered = birth_of(".")? > volume_created;
+    // The first mount creates both. The log is replaced when it has grown large.
+    let is_mounted_at_once = ["daemon.log", "store.reserve"].into_iter().any(|name| {
+        birth_of(name).is_ok_and(|birth| (created..created + AT_ONCE).contains(&birth))
+    });
+    if is_recovered || !is_mounted_at_once {
+        return Ok(false);
+    }
+
+    let mut stored = fs::read_dir(volume.join("store/packs"))?
+        .take(SAMPLE)
+        .chain(fs::read_dir(volume.join("store/segments"))?.take(SAMPLE));
+    Ok(stored.any(|entry| {
+        entry.and_then(|entry| entry.metadata()?.created()).is_ok_and(|birth| birth <= created)
+    }))
 }

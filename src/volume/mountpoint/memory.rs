@@ -11,11 +11,12 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::adopted::AdoptedFolder;
-use crate::runtime::{base_directory, if_exists, is_closed, replace_file};
+use super::beside::volumes_beside;
+use crate::runtime::{base_directory, if_exists, is_closed, is_replaceable, replace_file};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, named_path, printable};
 use crate::volume::identity::Identity;
-use crate::volume::owner::{Ownership, ownership, user_name};
+use crate::volume::owner::{Ownership, own_volume, ownership, user_name};
 
 const ID_EXTENSION: &str = "id";
 
@@ -48,10 +49,16 @@ pub(crate) fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
     entries.filter_map(|entry| fs::read_link(entry.path()).ok())
 }
 
-/// Finds the volume of an adopted folder whose parent was renamed, among this user's own volumes.
+/// Finds the volume of an adopted folder that was renamed or moved, among this user's own volumes.
 fn volume_of_moved_folder(mountpoint: &Path) -> Option<PathBuf> {
     fs::metadata(mountpoint).ok().filter(is_closed)?;
-    remembered_volumes()
+    // Another user could have put any of root's volumes beside a folder of theirs.
+    let is_root = rustix::process::geteuid().is_root();
+    let is_own =
+        |volume: &PathBuf| own_volume(volume).is_ok() && !(is_root && is_replaceable(volume));
+
+    let mut candidates = remembered_volumes().chain(volumes_beside(mountpoint).filter(is_own));
+    candidates
         .find(|volume| AdoptedFolder::of_volume(volume).is_some_and(|one| one.is_at(mountpoint)))
 }
 

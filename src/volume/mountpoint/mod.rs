@@ -1,6 +1,7 @@
 //! The relation between a volume and the directory that it is mounted on.
 
 pub(crate) mod adopted;
+pub(crate) mod beside;
 pub(crate) mod hidden;
 pub(crate) mod memory;
 pub(crate) mod transition;
@@ -17,7 +18,8 @@ pub(crate) fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
     let mut mounts = Mount::all().unwrap_or_default();
     mounts.retain(|mount| {
         mount.is_cairn()
-            && mount.source == source
+            && (mount.source == source
+                || beside::moved_with(&mount.point, &mount.source).as_ref() == Some(&source))
             && mount.root == Path::new("/")
             && mount.point.file_name() == mountpoint.file_name()
     });

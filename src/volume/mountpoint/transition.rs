@@ -5,13 +5,17 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use crate::runtime::replace_file;
+use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, printable};
 
 /// Lists the files that still have to move. It is deleted at the end.
 pub(crate) const LEDGER_FILE: &str = "move.db";
+
+/// The marker of a finished leave gets this name when its folder is adopted again.
+const FORMER_LEAVE: &str = "left-before";
 
 /// Each has a file in the volume directory, which holds the path of the folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,9 +63,9 @@ impl Transition {
         let shown = printable(&folder.to_string_lossy());
         match self {
             Self::Adopting => format!("the adoption of {shown} has not finished"),
-            Self::Left => format!(
-                "this volume is read-only, because its files were moved to the plain folder {shown}"
-            ),
+            Self::Left => {
+                format!("this volume is read-only, because it has left the folder {shown}")
+            }
         }
     }
 
@@ -78,12 +82,46 @@ impl Transition {
             Self::Left if is_unfinished => format!(
                 "the move has not finished, so that folder is incomplete; continue it with {leave}"
             ),
-            Self::Left => {
-                "to read the volume, mount it with --read-only; for a writable one, recover \
-                it from a backend"
-                    .to_owned()
-            }
+            Self::Left => format!(
+                "to read the volume, mount it with --read-only; to protect that folder again, run \
+                 {adopt}"
+            ),
         }
+    }
+
+    /// Returns whether `cairn leave` has finished.
+    pub fn has_left(volume: &Path) -> bool {
+        Self::Left.marker(volume).exists() && !volume.join(LEDGER_FILE).exists()
+    }
+
+    /// Turns a finished leave of `folder` into an unfinished adoption. The volume cannot be mounted for
+    /// writing at any moment in between.
+    pub fn begin_return(volume: &Path, folder: &Path) -> Result<()> {
+        debug_assert!(Self::has_left(volume), "the ledger would be taken for an adoption's");
+        Self::Adopting.begin(volume, folder)?;
+        fs::rename(Self::Left.marker(volume), volume.join(FORMER_LEAVE))
+            .and_then(|()| fs::File::open(volume)?.sync_all())
+            .map_err(|error| Self::Left.failure(volume, &error))
+    }
+
+    /// Returns when the leave began that this volume directory has finished, and not yet forgotten.
+    pub fn time_of_leave(volume: &Path) -> Option<SystemTime> {
+        let marker = if Self::has_left(volume) {
+            Self::Left.marker(volume)
+        } else {
+            volume.join(FORMER_LEAVE)
+        };
+        marker.metadata().and_then(|found| found.modified()).ok()
+    }
+
+    pub fn forget_leave(volume: &Path) -> Result<()> {
+        let removed = if_exists(fs::remove_file(volume.join(FORMER_LEAVE)));
+        removed.map(drop).map_err(|error| Self::Left.failure(volume, &error))
+    }
+
+    /// Fails if the volume is in either state.
+    pub fn refuse_any(volume: &Path) -> Result<()> {
+        Self::Adopting.refuse(volume).and_then(|()| Self::Left.refuse(volume))
     }
 
     /// Fails if the volume is in this state.

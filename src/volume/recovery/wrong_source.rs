@@ -1,6 +1,7 @@
 //! Explains a source of a recovery that is no backend, by what is there or next to it.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::archive::backup::Location;
@@ -38,6 +39,7 @@ pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<S
     let above = path.ancestors().skip(1).take(MAX_DEPTH).map(Path::to_owned);
     let nearby = above.chain(directories_below(&path));
     let mut hints: Vec<String> = nearby.filter_map(suggest).take(MAX_SUGGESTIONS).collect();
+    hints.extend(unreadable_below(&path));
     if hints.is_empty() {
         hints.push("hint: mount its disk, or name the directory that has this file".to_owned());
     }
@@ -45,7 +47,27 @@ pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<S
     Some(format!("{shown} is not a backend: it has no {MARKER}\n{}", hints.join("\n")))
 }
 
-fn has_marker(dir: &Path) -> bool {
+/// Returns a hint if directories below `top` are closed to this user, as another account's backends are.
+pub(crate) fn unreadable_below(top: &Path) -> Option<String> {
+    let mut closed = directories_below(top);
+    closed.retain(|dir| {
+        let is_denied =
+            dir.read_dir().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        is_denied && !dir.ends_with("lost+found")
+    });
+
+    let names: Vec<String> =
+        closed.iter().take(MAX_SUGGESTIONS).map(|dir| printable(&dir.to_string_lossy())).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "hint: you may not read {}; if they are backends of your former account, make them yours \
+             with `sudo chown -R \"$USER\": DIR`",
+            names.join(", ")
+        )
+    })
+}
+
+pub(super) fn has_marker(dir: &Path) -> bool {
     dir.join(MARKER).exists()
 }
 
@@ -58,7 +80,7 @@ fn holds_backups(location: &Location) -> bool {
 }
 
 /// Lists directories breadth first. The result only feeds hints, so unreadable ones are skipped.
-fn directories_below(top: &Path) -> Vec<PathBuf> {
+pub(super) fn directories_below(top: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut queue = VecDeque::from([(top.to_owned(), 1)]);
     let mut budget = MAX_ENTRIES;

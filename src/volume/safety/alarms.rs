@@ -59,6 +59,40 @@ pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
 const NO_LEADER: &str = "no_leader";
 const NO_SUCCESSOR: &str = "no_successor";
 
+pub(crate) const MASS_CHANGE_TITLE: &str = "Many files were changed at once";
+
+/// Says what an alarm is about, and names no file. Its kind does not, because several conditions
+/// share one.
+pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
+    if let Some(name) = subject.strip_prefix(ALARM_PREFIX) {
+        return format!("Schedule \"{name}\" needs attention");
+    }
+    let title = match (kind, subject) {
+        ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
+        _ if subject.starts_with(crate::replication::MASS_CHANGE) => MASS_CHANGE_TITLE,
+        _ if subject.starts_with(BACKUP_LOCK_ALARM) => "The locks of a backup were not renewed",
+        _ if subject.ends_with(WHOLE_POINT_ALARM) => "A backend cannot catch up",
+        _ if subject.contains('/') => "A backend needs attention",
+        ("capacity", "volume") => "The volume has reached its size threshold",
+        ("capacity", "cache") => "The cache is over its limit",
+        ("capacity", id) => return format!("High space usage on \"{id}\""),
+        ("cost", _) => "Costs are above the ceiling",
+        ("below_min", "volume") => "Files have too few copies",
+        (_, "fenced") => "This mount no longer owns the volume",
+        (_, "conflict") => "Two machines changed this volume",
+        (_, NO_LEADER) => "No leader",
+        (_, NO_SUCCESSOR) => "A failover would fail",
+        (_, "metadata_damaged") => "The local metadata is damaged",
+        (_, "unreadable_files") => "Some files cannot be read",
+        (_, "checkpoint_not_replicated") => "No reachable backend is up to date",
+        (_, "recovery_check_failed") => "A recovery check failed",
+        // The subject is a CID.
+        ("corrupt", _) => "A file is damaged",
+        _ => return format!("{kind} {subject}"),
+    };
+    title.to_owned()
+}
+
 /// Returns the recommended action for an alarm.
 pub(crate) fn advice(alarm: &Alarm) -> String {
     if alarm.kind == AlarmKind::BackendDown {

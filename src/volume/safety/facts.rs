@@ -13,6 +13,8 @@ pub(super) struct SafetyFacts {
     pub has_content: bool,
     /// Includes the files that only snapshots keep.
     pub total_files: u64,
+    /// Snapshots make that more than the files of the present tree.
+    pub counts_versions: bool,
     /// Files without a good copy in a reachable location.
     pub unreadable_files: u64,
     /// Those of them that no unplugged disk has either.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-pub(crate) use self::alarms::{BACKUP_LOCK_ALARM, advice};
+pub(crate) use self::alarms::{BACKUP_LOCK_ALARM, MASS_CHANGE_TITLE, advice, alarm_title};
 use self::facts::{BackendFacts, SafetyFacts};
 pub(super) use self::verdict::stale_cause;
 use super::backend::unplugged;
@@ -142,6 +142,7 @@ impl Assessor {
             public_backends,
             locks: self.locks(),
             unplugged: unplugged::disks(&self.registry, &self.namespace),
+            awaits_disk: false,
             unreplicated: UnreplicatedChanges { files: open.files, bytes: open.bytes, oldest_s },
             backlog: None,
             lag_ms: lag.as_millis() as u64,
@@ -196,6 +197,7 @@ impl Assessor {
             metadata_damage: self.namespace.engine().damage(),
             has_content: stats.files > 0 || stats.directories > 1,
             total_files: stats.files.max(coverage.files(|_| true)),
+            counts_versions: coverage.files(|_| true) > stats.files,
             unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places)),
             lost_files: coverage
                 .files(|one| is_unreadable(one, &places) && !is_on_unplugged_disk(one)),

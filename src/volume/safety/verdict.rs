@@ -55,6 +55,7 @@ pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCo
         complete: backend.lacking_files == 0 && checkpoint && is_trusted,
         files: if is_lost { 0 } else { facts.total_files.saturating_sub(backend.lacking_files) },
         total_files: facts.total_files,
+        counts_versions: facts.counts_versions,
         checkpoint,
         recovery_checked: backend.recovery_checked.map(rfc3339),
         whole: whole_as_of.map(|time| WholeCoverage {

@@ -17,12 +17,13 @@ use uuid::Uuid;
 use super::protections::Protections;
 use crate::backends::BackendSpec;
 use crate::config::{
-    Config, ConfigError, LEAST_CACHE, LocalChange, LocalRole, MOUNT_FLAGS_KEY, Origin, Settings,
-    is_owner_only,
+    Config, ConfigError, FORMER_OWNER_KEY, LEAST_CACHE, LocalChange, LocalRole, MOUNT_FLAGS_KEY,
+    Origin, Settings, is_owner_only,
 };
 use crate::replication::{OwnerRecord, Policy, Registry};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize, printable};
+use crate::volume::mountpoint::adopted::AdoptedFolder;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,6 +34,9 @@ pub(crate) struct SavedSettings {
     omitted: Vec<String>,
     /// The size of the local store, if it is a cache.
     cache_bytes: Option<u64>,
+    /// The adopted folder, starting with `~` if it is in the home directory. It is only a proposal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub folder: Option<String>,
     /// Marker ids, which identify a backend at a new address.
     pub markers: BTreeMap<BackendId, Uuid>,
     #[serde(deserialize_with = "or_omitted")]
@@ -109,6 +113,7 @@ impl SavedSettings {
         let mut saved = Self {
             protections: Protections::enabled(dir, &settings),
             disabled: Protections::disabled(dir)?,
+            folder: AdoptedFolder::of_volume(dir).and_then(|folder| folder.portable_path()),
             ..Self::default()
         };
         let config = settings.config;
@@ -131,7 +136,7 @@ impl SavedSettings {
             if is_restorable(name) {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 saved.values.insert(name.clone(), text);
-            } else if is_owner_only(name) {
+            } else if is_owner_only(name) && name != FORMER_OWNER_KEY {
                 saved.omitted.push(format!("setting {name}"));
             }
         }

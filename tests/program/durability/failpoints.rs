@@ -647,6 +647,7 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
         // `archive::backup::model` and `cluster::followers` cover these.
         .filter(|(_, name)| !name.starts_with("backup.") && !name.starts_with("follow."))
         .filter(|(_, name)| !name.starts_with("adopt.") && !name.starts_with("leave."))
+        .filter(|(_, name)| !name.starts_with("readopt."))
         // `durability::journal` covers these.
         .filter(|(_, name)| !name.contains("journal."))
         .filter(|(_, name)| only.as_ref().is_none_or(|only| name.starts_with(only.as_str())))

@@ -308,7 +308,7 @@ fn remote_listener_needs_token_and_tls() {
     drop(taken);
     volume.cairn(&["open"]).fails(2, &["--http"]);
     let mounted = volume.mount();
-    volume.cairn(&["open"]).fails(2, &["--http"]);
+    assert!(volume.cairn(&["open"]).ok().stdout.starts_with("http://127.0.0.1:"));
     mounted.umount().ok();
     let path = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&path).unwrap();

@@ -281,3 +281,36 @@ fn ui_works_by_keyboard_and_without_scripts() {
     browser.click("button[value=resume]");
     wait_until("the queue resumes", || volume.status()["queue"]["paused"] == false);
 }
+
+#[test]
+fn overview_names_the_folder_and_waits_calmly_for_its_disk() {
+    let world = World::mountable();
+    let browser = Chromium::start(&world);
+    let volume = world.volume_on(&[world.backend_url("usb") + "&removable=1"], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("first"), "on the disk").unwrap();
+    volume.cairn(&["backend", "eject", "usb"]).ok();
+    fs::write(mount.path("second"), "only here").unwrap();
+    wait_until("the file is counted", || volume.status()["safety"]["awaits_disk"] == true);
+
+    // No server was running.
+    enter(&browser, &volume);
+    assert_eq!(browser.run("return document.title"), "Overview · mnt · Cairn");
+    let state = browser.run("return document.querySelector('#state').innerText");
+    let state = state.as_str().unwrap();
+    assert!(
+        state.contains("Waiting for a disk") && state.contains("Disk “usb” restores"),
+        "{state}"
+    );
+    assert_eq!(
+        browser.run("return document.querySelectorAll('#state .bad, #pins .dot.bad').length"),
+        0
+    );
+
+    let text = volume.cairn(&["status", "--check"]).fails(4, &[]).stdout;
+    assert!(
+        text.starts_with("state       waiting for a disk\n") && text.contains("\nwhole "),
+        "{text}"
+    );
+    assert!(!text.contains("\npins") && !text.contains("min="), "{text}");
+}

@@ -167,7 +167,7 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert_marked(&admin.get("/pins?min_size=huge"), "min_size", "huge");
     assert_marked(&admin.get("/pins?find=/none"), "find", "/none");
     assert!(!admin.page("/file?path=d").contains("block"));
-    assert_has(&viewer.page("/"), "<dt>Replication efficiency</dt><dd>100%");
+    assert_has(&viewer.page("/"), "<dt>Fully copied</dt><dd>100%");
     volume.cairn(&["heal"]).ok();
     wait_until("the state is that of the command", || viewer.page("/").contains(">OK<"));
     assert_has(&viewer.page("/"), ">not encrypted<");
@@ -194,7 +194,7 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert!(!viewer.page("/").contains("POST /") && !viewer.page("/events").contains("POST /"));
     // An empty queue does not hide missing copies.
     volume.cairn(&["policy", "set", "target=3"]).ok();
-    wait_until("a copy is missing", || viewer.page("/").contains("efficiency</dt><dd>0%"));
+    wait_until("a copy is missing", || viewer.page("/").contains("Fully copied</dt><dd>0%"));
     assert!(!viewer.page("/activity").contains("every file has the copies"));
 }
 

@@ -80,7 +80,8 @@ fn dashboard_is_served_temporarily_on_demand() {
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.at.join("one"), "first").unwrap();
-    volume.cairn(&["open"]).fails(2, &["cairn serve --http"]);
+    let own = volume.cairn(&["open"]).ok().stdout;
+    let (own, _) = own.split_once("/sign-in").unwrap();
     let served = AdminClient::new(&world, &volume, "ann");
     assert_eq!(served.get("/api/files/one"), "first");
     served.put("/api/files/one?replace=true", "second", 200);
@@ -90,10 +91,11 @@ fn dashboard_is_served_temporarily_on_demand() {
         "the kernel cache should be invalidated"
     );
     served.api.end(Signal::TERM);
-    wait_until("the dashboard is gone", || volume.cairn(&["open"]).code == 2);
+    wait_until("the dashboard is gone", || volume.cairn(&["open"]).ok().stdout.starts_with(own));
     // The mount keeps running, and the next server exits with it.
     let mut served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
     mount.umount().ok();
     wait_until("the server has exited", || !served.api.is_running());
+    volume.cairn(&["open"]).fails(2, &["cairn serve --http"]);
 }

@@ -79,7 +79,7 @@ impl<'w> Site<'w> {
     }
 
     /// Returns what a new machine gets from the backend.
-    fn recovered(&self) -> Tree {
+    pub fn recovered(&self) -> Tree {
         let volume = Volume { world: self.world, dir: self.world.path("recovered") };
         let mut command = self.world.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(["recover", "--from", &self.backend, "--volume", &volume.text()]);
@@ -92,7 +92,7 @@ impl<'w> Site<'w> {
         tree
     }
 
-    fn write_photos(&self, count: usize, mib: usize) {
+    pub fn write_photos(&self, count: usize, mib: usize) {
         let mut data = Random::new(1).bytes(mib * MIB);
         for number in 0..count {
             data.chunks_mut(MIB).for_each(|leaf| leaf[0] = number as u8);
@@ -462,6 +462,12 @@ fn ordinary_user_adopts_with_one_command() {
     let printed = as_user(script).ok().stderr;
     assert!(!printed.contains("warning"), "{printed}");
     site.assert_has(&before);
-    let again = as_user(r#"./cairn adopt "$FOLDER" --backend "$BACKEND" --yes"#);
-    again.fails(2, &["already holds a volume"]);
+
+    let other = as_user(r#"mkdir other; ./cairn adopt other --backend "$BACKEND" --yes"#);
+    other.fails(2, &["already holds a volume"]);
+    let again = as_user(
+        r#"./cairn adopt "$FOLDER" --backend "$BACKEND" --yes; ./cairn leave "$FOLDER" --yes"#,
+    );
+    assert!(again.ok().stderr.contains("/My Pictures (exists)"));
+    site.assert_has(&before);
 }

@@ -4,6 +4,9 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::adopt::{Site, WORK};
 use crate::support::{Mount, World, make_tree, snapshot, wait_until};
@@ -99,10 +102,19 @@ fn folder_keeps_its_volume_when_its_parent_is_renamed() {
     world.cairn_ok(&["mount", "jobs/My Pictures"]);
     assert_eq!(site.sh("cat file"), "first\n");
 
-    // Without the records, no empty volume takes its place.
     world.cairn_ok(&["umount", "jobs/My Pictures"]);
+    fs::rename(&site.folder, world.path("jobs/Photos")).unwrap();
+    site.folder = world.path("jobs/Photos");
+    assert!(world.cairn(&["status", "--all"]).ok().stderr.contains("if it was renamed"));
+    world.cairn_ok(&["mount", "jobs/Photos"]);
+    assert_eq!(site.sh("cat file"), "first\n");
+
+    // Without the records, no other volume takes its place.
+    world.cairn_ok(&["umount", "jobs/Photos"]);
     fs::remove_dir_all(world.path(".local/state/cairn/mountpoints")).unwrap();
-    world.cairn(&["mount", "jobs/My Pictures"]).fails(3, &["--volume"]);
+    world.cairn(&["mount", "jobs/Photos"]).fails(3, &["--volume"]);
+    world.cairn_ok(&["init"]);
+    world.cairn(&["mount", "jobs/Photos"]).fails(3, &["--volume"]);
 }
 
 #[test]
@@ -124,5 +136,57 @@ fn interrupted_leave_shows_no_part_of_the_folder() {
     assert_eq!(mode_of(&site.folder), 0o300);
 
     site.leave().ok();
+    site.assert_has(&before);
+}
+
+#[test]
+fn volume_beside_the_folder_moves_with_it() {
+    let world = World::mountable();
+    let mut site = Site::new(&world, "work");
+    site.volume.dir = world.path("work/.My Pictures.cairn");
+    site.sh("echo first >file");
+    site.adopt().ok();
+
+    fs::rename(world.path("work"), world.path("jobs")).unwrap();
+    site.folder = world.path("jobs/My Pictures");
+    site.volume.dir = world.path("jobs/.My Pictures.cairn");
+    site.write_photos(1, 3);
+    let before = snapshot(&site.folder);
+    assert!(world.cairn_ok(&["status", "--all"]).contains("jobs/My Pictures"));
+
+    world.cairn_ok(&["umount", "jobs/My Pictures"]);
+    world.cairn_ok(&["mount", "jobs/My Pictures"]);
+    site.assert_has(&before);
+}
+
+#[test]
+fn interrupted_adoption_says_how_to_continue_and_hides_no_original() {
+    let world = World::mountable();
+    let site = Site::new(&world, "home");
+    site.sh("for n in $(seq 400); do echo $n >file-$n; done");
+    let before = snapshot(&site.folder);
+
+    let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+    command.arg("adopt").arg(&site.folder).args(["--yes", "--backend", &site.backend]);
+    command.args(["--volume", &site.volume.text()]).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    // The originals are set aside only for a moment, so this does not pause.
+    let work = site.folder.join(WORK);
+    while !work.exists() {
+        assert!(child.try_wait().unwrap().is_none(), "the adoption has ended");
+        std::thread::yield_now();
+    }
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+
+    let ended = child.wait_with_output().unwrap();
+    let printed = String::from_utf8_lossy(&ended.stderr);
+    assert!(
+        printed.contains("interrupted") && printed.contains("continue with `cairn adopt"),
+        "{printed}"
+    );
+    assert_eq!(ended.status.code(), Some(130));
+    assert!(fs::read_dir(work).map_or(0, Iterator::count) <= 1, "only the notice may be there");
+
+    site.adopt().ok();
     site.assert_has(&before);
 }

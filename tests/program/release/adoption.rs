@@ -67,11 +67,15 @@ fn adopted_folder_mounts_and_leaves() {
 }
 
 #[test]
-fn adopted_folder_is_closed_by_adopting_it_again() {
+fn adopted_folder_is_closed_from_its_next_mount_on() {
     let world = world_of_root();
     let adoption = Adoption::unpack(&world, "adopted");
 
-    adoption.run("adopt", &["--yes"]);
+    // A directory that the user has made is not its folder.
+    adoption.0.mount().umount().ok();
+    assert_ne!(fs::metadata(world.path("mnt")).unwrap().mode() & 0o777, 0);
+
+    adoption.run("mount", &[]);
     adoption.0.cairn(&["umount"]).ok();
     assert_eq!(fs::metadata(world.path("home")).unwrap().mode() & 0o777, 0);
     adoption.run("leave", &["--yes"]);

@@ -12,6 +12,7 @@ mod numbered_files;
 mod operator;
 mod oracle;
 mod port;
+mod process;
 mod proxy;
 mod requirements;
 mod run;
@@ -31,6 +32,7 @@ pub use self::numbered_files::{all_read, content, write_files};
 pub use self::operator::has_block_of;
 pub use self::oracle::{Ack, Stop, Writer};
 pub use self::port::free_port;
+pub use self::process::Process;
 pub use self::proxy::{Proxy, open_with_retries};
 pub use self::requirements::{cannot_run, installed, is_on_path, require_fuse, require_programs};
 pub use self::run::{Run, run};
@@ -97,6 +99,11 @@ impl World {
         command
             .env("HOME", self.dir.path())
             .env_remove("XDG_DATA_HOME")
+            .env_remove("XDG_CONFIG_HOME")
+            .env_remove("XDG_STATE_HOME")
+            // A developer's service manager and desktop must notice nothing.
+            .env_remove("XDG_RUNTIME_DIR")
+            .env_remove("DBUS_SESSION_BUS_ADDRESS")
             .current_dir(self.dir.path());
         command
     }

@@ -58,12 +58,30 @@ impl<'w> Guide<'w> {
     /// Runs the next block, which must contain `expected`.
     #[track_caller]
     fn step(&mut self, expected: &str) {
+        self.run_step(expected, r#"bash -euxc "$BLOCK""#);
+    }
+
+    /// Like [`Self::step`], at a terminal. It says yes to the first `agreed` questions, and then no:
+    /// on a machine with systemd, the next one would install a unit.
+    #[track_caller]
+    fn step_at_terminal(&mut self, expected: &str, agreed: usize) {
+        let answers = r"y\n".repeat(agreed) + &r"n\n".repeat(4);
+        self.run_step(
+            expected,
+            &format!(r#"printf '{answers}' | script -qec 'bash -euxc "$BLOCK"' /dev/null"#),
+        );
+    }
+
+    #[track_caller]
+    fn run_step(&mut self, expected: &str, runner: &str) {
         let block = self.blocks.pop_front().unwrap();
         assert!(block.contains(expected), "{block}");
         let bin = Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
         let mut command = self.world.command("bash");
         command
-            .args(["-euxc", &block])
+            .args(["-c", runner])
+            .env("BLOCK", block)
+            .env("SHELL", "/bin/sh")
             .env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()))
             .env("CAIRN_PASSPHRASE", "what the reader would type")
             .env_remove("XDG_STATE_HOME");
@@ -130,11 +148,10 @@ fn laptop_guide_ends_in_a_recovery() {
     fs::remove_dir_all(guide.path().join("holiday")).unwrap();
     guide.step("cairn restore");
     guide.assert_files(&files);
-    guide.step("cairn schedule add");
     guide.step("cairn backend eject");
 
     guide.lose_machine();
-    guide.step("cairn recover");
+    guide.step_at_terminal("cairn recover", 2);
     guide.assert_files(&files);
     guide.finish();
 }
@@ -152,7 +169,7 @@ fn server_guide_ends_in_a_recovery() {
     guide.wait_for_ok();
 
     guide.lose_machine();
-    guide.step("cairn recover");
+    guide.step_at_terminal("cairn recover", 1);
     guide.assert_files(&files);
     assert_eq!(fs::read(guide.path().join("later")).unwrap(), b"later");
     guide.finish();

@@ -44,7 +44,13 @@ pub(crate) async fn overview(view: View) -> Page {
         Some(_) => None,
     };
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;
-    let (class, word) = if is_empty { ("plain", "Empty") } else { volume_style(status.state) };
+    let (class, word) = if is_empty {
+        ("plain", "Empty")
+    } else if status.awaits_disk() {
+        ("plain", "Waiting for a disk")
+    } else {
+        volume_style(status.state)
+    };
     let end = status.summary.find(". ").map_or(status.summary.len(), |at| at + 1);
     let (verdict, causes) = status.summary.split_at(end);
     let body = html! {
@@ -54,6 +60,7 @@ pub(crate) async fn overview(view: View) -> Page {
             @if !causes.is_empty() { p { (words(causes)) } }
             @if let Some(step) = &status.next_step { p.next { strong { "Next step: " } (sentence(step)) } }
             (alarms(&status.alarms))
+            @if let Some(recovery) = recovery { (unplugged_disks(recovery)) }
             @if let Some(recovery) = recovery {
                 @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
                 @for warning in &recovery.warnings { p.notice.warn { (sentence(warning)) } }
@@ -91,6 +98,16 @@ pub(crate) async fn overview(view: View) -> Page {
         }
     };
     Ok(view.page("Overview", &body))
+}
+
+/// Renders the last whole state of each removable disk that is away.
+fn unplugged_disks(safety: &Safety) -> Markup {
+    let is_away = |id: &str| safety.unplugged.iter().any(|disk| disk.id == id);
+    html! {
+        @for disk in safety.backends.iter().filter(|backend| is_away(&backend.id)) {
+            @if let Some(whole) = &disk.whole { p { "Disk “" (disk.id) "” " (whole) "." } }
+        }
+    }
 }
 
 /// Renders the active alarms with their advice.
@@ -146,7 +163,7 @@ fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
             (fact("Total size", bytes(status.bytes)))
             @if status.pins.total > 0 { (efficiency(status)) }
             (fact("Waiting for copies", html! {
-                a href="/activity" { (counted(queue.pending, "pin", "pins")) }
+                a href="/activity" { (counted(queue.pending, "file", "files")) }
                 @if queue.paused { " " (badge("warn", "paused")) }
                 @if !queue.automatic { " " a href="/policies#maintenance" { (badge("warn", "manual repair")) } }
             }))
@@ -184,19 +201,23 @@ fn efficiency(status: &VolumeStatus) -> Markup {
         @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (named(&still_counted)) "." } }
     };
     let help = "Files with their target number of copies.";
-    explained_fact("Replication efficiency", value, help)
+    explained_fact("Fully copied", value, help)
 }
 
 fn safety(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
+    let too_few = if status.awaits_disk() { "warn" } else { "bad" };
     html! {
-        h2 { "Pins by replication state" }
+        h2 { "Copies of the files" }
         (shares(&[
-            ("bad", "below minimum", pins.below_min, "/pins?state=below_min"),
-            ("warn", "below target", pins.below_target, "/pins?state=below_target"),
-            ("good", "at target", pins.at_target, "/pins?state=at_target"),
-            ("plain", "above maximum", pins.over_max, "/pins?state=over_max"),
+            (too_few, "with too few copies", pins.below_min, "/pins?state=below_min"),
+            ("warn", "with fewer than wanted", pins.below_target, "/pins?state=below_target"),
+            ("good", "with all copies", pins.at_target, "/pins?state=at_target"),
+            ("plain", "with more than wanted", pins.over_max, "/pins?state=over_max"),
         ]))
+        @if pins.total != status.files {
+            p.help { "Equal files count once, and empty ones not at all. Versions that snapshots keep count too." }
+        }
     }
 }
 
@@ -207,7 +228,7 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
             p {
                 (capital(&one.what)) ": "
                 (progress(&one.what, one.moved, Some(one.moved + one.left)))
-                " pins, " (bytes(one.left_bytes)) " remaining."
+                " files, " (bytes(one.left_bytes)) " remaining."
             }
         }
     }

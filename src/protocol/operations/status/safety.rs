@@ -70,6 +70,9 @@ pub struct Safety {
     /// The removable disks that are away and not overdue, the longest absence first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unplugged: Vec<UnpluggedDisk>,
+    /// The state is not `ok` only because such a disk is away, and all files can be read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_disk: bool,
     /// Changes to open files that are on no backend yet.
     pub unreplicated: UnreplicatedChanges,
     /// Committed data in the replication queue; absent while the queue is empty.
@@ -311,6 +314,9 @@ pub struct BackendCoverage {
     pub files: u64,
     /// Files in the volume, including those that only snapshots keep.
     pub total_files: u64,
+    /// Both numbers include earlier versions that snapshots keep.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub counts_versions: bool,
     /// Whether the backend's newest checkpoint contains every acknowledged change.
     pub checkpoint: bool,
     /// When a check last found that a recovery could start from the backend (RFC 3339).
@@ -346,7 +352,11 @@ impl std::fmt::Display for BackendCoverage {
         if self.complete {
             return f.write_str("complete");
         }
-        let total = counted(self.total_files, "file", "files");
+        let total = if self.counts_versions {
+            counted(self.total_files, "version", "versions")
+        } else {
+            counted(self.total_files, "file", "files")
+        };
         let names = if self.checkpoint { "" } else { ", old checkpoint" };
         write!(f, "{} of {total}{names}", crate::types::grouped(self.files))
     }

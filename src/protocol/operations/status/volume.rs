@@ -66,6 +66,13 @@ pub(crate) struct VolumeStatus {
     pub last_drill: Option<BackupRecord>,
 }
 
+impl VolumeStatus {
+    /// Returns whether only the absence of a removable disk, which is not overdue, denies `ok`.
+    pub fn awaits_disk(&self) -> bool {
+        self.safety.as_ref().is_some_and(|safety| safety.awaits_disk)
+    }
+}
+
 /// A backend or the local store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Location {

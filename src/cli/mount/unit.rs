@@ -6,34 +6,40 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use crate::cli::output::shown;
-use crate::runtime::{base_directory, is_replaceable, program_path};
-use crate::types::Suggestion;
+use crate::cli::output::{print_stderr, shown};
+use crate::runtime::{Shutdown, Worker, base_directory, is_replaceable, program_path};
 use crate::types::error::{Result, failed, usage};
+use crate::types::{Suggestion, printable};
 use crate::volume::mountpoint::memory::state_directory;
 
 const TEMPLATE: &str = include_str!("../../../scripts/packaging/cairn-folder@.service");
 /// The path of the program in the template.
 const PACKAGED_PROGRAM: &str = "/usr/bin/cairn";
 const WANTS: &str = "default.target.wants";
+/// The longest instance name with which the unit's name has 255 bytes.
+const MAX_INSTANCE_BYTES: usize = 255 - "cairn-folder@.service".len();
+/// How long `systemctl` may take before the user hears of the wait.
+const QUIET_WAIT: Duration = Duration::from_secs(10);
 
 fn is_system() -> bool {
     rustix::process::geteuid().is_root()
 }
 
 /// Returns when the unit starts.
-pub(super) fn occasion() -> &'static str {
+pub(crate) fn occasion() -> &'static str {
     if is_system() { "boot" } else { "login" }
 }
 
 /// Returns whether systemd manages this machine, as `sd_booted(3)` does.
-pub(super) fn has_systemd() -> bool {
+pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
 /// Fails if a unit of root would run a program that another user can change.
-pub(super) fn check_program() -> Result<()> {
+pub(crate) fn check_program() -> Result<()> {
     let program = program_path().map_err(failed)?;
     let found = fs::metadata(&program).map_err(failed)?;
     if !is_system() || found.uid() == 0 && found.mode() & 0o022 == 0 && !is_replaceable(&program) {
@@ -63,24 +69,60 @@ fn word(path: &Path) -> String {
     escaped(path.as_os_str().as_bytes(), |_, byte| b"/._-%".contains(&byte)).replace('%', "%%")
 }
 
+/// Runs `systemctl` on this user's service manager.
+fn systemctl(arguments: &[&str]) -> io::Result<()> {
+    if !has_systemd() {
+        return Err(io::Error::other("systemd is not running"));
+    }
+    let mut command = Command::new("systemctl");
+    command.args((!is_system()).then_some("--user")).arg("--no-ask-password").args(arguments);
+
+    let done = Shutdown::default();
+    let waited = done.clone();
+    let notice = format!("cairn: waiting for `systemctl {}`", arguments.join(" "));
+    Worker::new("cairn-unit").run(move || {
+        if !waited.wait(QUIET_WAIT) {
+            print_stderr(notice);
+        }
+    })?;
+    let output = command.stdin(Stdio::null()).output();
+    done.trigger();
+
+    let output = output?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let errors = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(printable(errors.lines().next().unwrap_or("systemctl failed"))))
+}
+
 /// The unit of one folder. It is a file of its own, so that it works without the package.
-pub(super) struct Unit {
+pub(crate) struct Unit {
     directory: PathBuf,
     pub name: String,
+    /// The folder, if its path is too long for the name.
+    unnamed_folder: Option<PathBuf>,
 }
 
 impl Unit {
-    /// The name contains the canonical path `folder` as `systemd-escape --path` prints it.
+    /// The name contains the canonical path `folder` as `systemd-escape --path` prints it, or else
+    /// its hash.
     pub fn of(folder: &Path) -> io::Result<Self> {
         let path = folder.strip_prefix("/").unwrap_or(folder).as_os_str().as_bytes();
         let is_plain = |index, byte| b"/:_".contains(&byte) || byte == b'.' && index > 0;
-        let name = format!("cairn-folder@{}.service", escaped(path, is_plain).replace('/', "-"));
+        let mut instance = escaped(path, is_plain).replace('/', "-");
+        let unnamed_folder = (instance.len() > MAX_INSTANCE_BYTES).then(|| folder.to_owned());
+        if unnamed_folder.is_some() {
+            blake3::hash(path).to_hex()[..32].clone_into(&mut instance);
+        }
+
+        let name = format!("cairn-folder@{instance}.service");
         let directory = if is_system() {
             "/etc/systemd/system".into()
         } else {
             base_directory("XDG_CONFIG_HOME", ".config")?.join("systemd/user")
         };
-        Ok(Self { directory, name })
+        Ok(Self { directory, name, unnamed_folder })
     }
 
     fn link(&self) -> PathBuf {
@@ -95,17 +137,47 @@ impl Unit {
         let program = word(&program_path()?);
         let service =
             format!("[Service]\nEnvironment=XDG_STATE_HOME={}", word(&state_directory()?));
-        let text = TEMPLATE.replace(PACKAGED_PROGRAM, &program).replacen("[Service]", &service, 1);
+        let mut text = TEMPLATE.to_owned();
+        if let Some(folder) = &self.unnamed_folder {
+            // An argument would otherwise have its variables expanded.
+            text = text.replace("%f", &word(folder).replace("\\x24", "$$"));
+        }
+        let text = text.replace(&format!("{PACKAGED_PROGRAM} "), &format!("{program} "));
+        let text = text.replacen("[Service]", &service, 1);
+
         fs::create_dir_all(self.directory.join(WANTS))?;
         let file = self.directory.join(&self.name);
         crate::runtime::replace_file(&file, text.as_bytes(), 0o644)?;
         if self.is_enabled() { Ok(()) } else { symlink(file, self.link()) }
     }
 
+    pub fn is_active(&self) -> bool {
+        systemctl(&["is-active", &self.name]).is_ok()
+    }
+
+    /// Returns when the folder is mounted.
+    pub fn start(&self) -> io::Result<()> {
+        systemctl(&["daemon-reload"])?;
+        let started = systemctl(&["start", &self.name]);
+        if started.is_err() {
+            // It would keep trying.
+            self.stop();
+        }
+        started
+    }
+
+    /// A unit that no manager runs, as in a session without one, is stopped already.
+    pub fn stop(&self) {
+        if let Err(error) = systemctl(&["stop", &self.name]) {
+            tracing::debug!(%error, "cannot stop the unit");
+        }
+    }
+
     pub fn disable(&self) -> io::Result<()> {
         if !self.is_enabled() {
             return Ok(());
         }
+        self.stop();
         match fs::remove_file(self.directory.join(&self.name)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => fs::remove_file(self.link()),

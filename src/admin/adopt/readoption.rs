@@ -1,0 +1,203 @@
+//! Adopts a folder into a volume that has files already.
+//!
+//! If the volume has left this folder and has not changed since, its files are only an older state of
+//! the folder. The folder then replaces them, and a snapshot keeps them. Otherwise the two are merged.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::folder::{Folder, if_present};
+use super::ledger::Ledger;
+use super::originals::volume_name;
+use super::report::{Findings, cannot};
+use crate::metadata::Departure;
+use crate::runtime::{failpoint, if_exists, replace_file};
+use crate::types::error::{Result, failed};
+use crate::types::{FileKind, Ino, Name, Timestamp, printable};
+use crate::volume::Volume;
+use crate::volume::mountpoint::transition::Transition;
+
+/// Exists in the volume directory from the snapshot until the folder's directories are listed.
+const REPLACING: &str = "replacing";
+const PAGE_ENTRIES: usize = 1024;
+
+fn nanoseconds(time: Timestamp) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(0)
+}
+
+/// Returns the latest ctime in the volume. Every change of a name, a file or an attribute sets one.
+fn last_change_ns(volume: &Volume) -> Result<u64> {
+    let mut last = volume.namespace.inode(Ino::ROOT).map_err(failed)?.ctime;
+    let walked = volume.namespace.each_name(Ino::ROOT, &mut |_, _, entry| {
+        last = last.max(volume.namespace.inode(entry.ino)?.ctime);
+        Ok(ControlFlow::Continue(()))
+    });
+    walked.map_err(failed)?;
+    Ok(nanoseconds(last))
+}
+
+/// Identifies a directory by its inode number and its birth time.
+fn folder_hash(folder: &Path) -> Result<u64> {
+    let found = fs::metadata(folder).map_err(cannot("examine", folder))?;
+    let created = found.created().map_or(0, |time| nanoseconds(Timestamp::from_system(time)));
+    Ok(xxh3_64([found.ino(), created].map(u64::to_le_bytes).as_flattened()))
+}
+
+fn writer_hash(volume: &Volume) -> u64 {
+    xxh3_64(volume.identity.writer.to_string().as_bytes())
+}
+
+/// Records that the volume, as it is now, is about to leave `folder`. The record is a part of the
+/// metadata, so a recovered volume has it too.
+pub(super) fn note_departure(volume: &Volume, folder: &Path) -> Result<()> {
+    let record = Departure {
+        folder: folder_hash(folder)?,
+        last_change_ns: last_change_ns(volume)?,
+        writer: writer_hash(volume),
+    };
+    volume.namespace.facts.note_departure(Some(record)).map_err(failed)
+}
+
+/// Returns whether the volume has left `folder`, and has not changed since.
+fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
+    let left_here_at = Transition::time_of_leave(&volume.dir);
+    let left_at_ns = if let Some(record) = volume.namespace.facts.departure().map_err(failed)? {
+        // The backends do not know whether the leave has finished, so the folder must show it. One
+        // that has not begun leaves no files there, and the plan refuses an unfinished one.
+        let is_recovered = record.writer != writer_hash(volume);
+        let has_files = fs::read_dir(folder).map_err(cannot("list", folder))?.next().is_some();
+        let has_finished = left_here_at.is_some() || is_recovered && has_files;
+        (has_finished && record.folder == folder_hash(folder)?).then_some(record.last_change_ns)
+    } else {
+        // Release 95125673 wrote no record.
+        left_here_at.map(|time| nanoseconds(Timestamp::from_system(time)))
+    };
+
+    let Some(left_at_ns) = left_at_ns else { return Ok(false) };
+    Ok(last_change_ns(volume)? <= left_at_ns)
+}
+
+/// An entry of the volume, unless both sides have a directory of its name.
+struct Difference<'d> {
+    parent: Ino,
+    name: &'d Name,
+    path: PathBuf,
+    is_directory: bool,
+    is_in_folder: bool,
+}
+
+fn each_difference(
+    volume: &Volume,
+    folder: &Folder,
+    mut visit: impl FnMut(Difference<'_>) -> Result<()>,
+) -> Result<()> {
+    let mut directories = vec![(Ino::ROOT, PathBuf::new())];
+    while let Some((parent, above)) = directories.pop() {
+        let shown = folder.path.join(&above);
+        let plain = folder.directory(&above).map_err(cannot("open", &shown))?;
+        let mut after = 0;
+        loop {
+            let page =
+                volume.namespace.read_directory(parent, after, PAGE_ENTRIES).map_err(failed)?;
+            for (name, entry) in &page.entries {
+                after = entry.cookie;
+                let plain_name = OsStr::from_bytes(name.as_bytes());
+                let found = if_present(plain.entry(plain_name).symlink_metadata());
+                let found = found.map_err(cannot("examine", &shown.join(plain_name)))?;
+
+                let path = above.join(plain_name);
+                let is_directory = entry.kind == FileKind::Directory;
+                if is_directory && found.as_ref().is_some_and(fs::Metadata::is_dir) {
+                    directories.push((entry.ino, path));
+                } else {
+                    let is_in_folder = found.is_some();
+                    visit(Difference { parent, name, path, is_directory, is_in_folder })?;
+                }
+            }
+            if page.last {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// How the adoption of a folder will treat the files that the volume has.
+#[derive(Default)]
+pub(crate) struct Overlap {
+    pub folder_wins: bool,
+    /// Names that only the volume has.
+    pub missing: Findings,
+    /// Names that both have.
+    pub common: Findings,
+}
+
+impl Overlap {
+    pub fn of(volume: &Volume, folder: &Path) -> Result<Self> {
+        let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+        let mut overlap = Self { folder_wins: is_superseded(volume, folder)?, ..Self::default() };
+
+        each_difference(volume, &opened, |entry| {
+            let findings =
+                if entry.is_in_folder { &mut overlap.common } else { &mut overlap.missing };
+            let slash = if entry.is_directory { "/" } else { "" };
+            findings.add(printable(&format!("{}{slash}", entry.path.display())));
+            Ok(())
+        })?;
+        Ok(overlap)
+    }
+}
+
+/// Takes a snapshot of the whole volume, and returns its name.
+pub(super) fn take_snapshot(volume: &Volume) -> Result<String> {
+    let now = volume.clock.now();
+    let name =
+        format!("adopt-{}", humantime::format_rfc3339_millis(now.to_system())).replace(':', "");
+    let snapshot = volume_name(name.as_ref()).map_err(failed)?;
+    volume.vfs.create_snapshot(&snapshot, Ino::ROOT, &mut |_| Ok(())).map_err(failed)?;
+    Ok(name)
+}
+
+/// Removes the volume's files if the folder replaces them, and returns whether it does. Directories
+/// that the folder has stay, with their policies and quotas. This may be repeated until [`settle`].
+///
+/// Unchanged files are copied again too. Comparing them would download them, and the backends still
+/// have their blocks, so nothing is uploaded.
+pub(super) fn make_way(volume: &Volume, folder: &Folder) -> Result<bool> {
+    let marker = volume.dir.join(REPLACING);
+    if !marker.exists() && is_superseded(volume, &folder.path)? {
+        take_snapshot(volume)?;
+        replace_file(&marker, b"", 0o644).map_err(cannot("write", &marker))?;
+    }
+
+    let is_replacing = marker.exists();
+    if is_replacing {
+        Ledger::delete(&volume.dir)?;
+        each_difference(volume, folder, |entry| volume.remove_tree(entry.parent, entry.name))?;
+        failpoint::reach("readopt.cleared");
+    }
+
+    // The decision holds for the rest of this adoption, whose own changes must not reverse it.
+    Transition::forget_leave(&volume.dir)?;
+    volume.namespace.facts.note_departure(None).map_err(failed)?;
+    volume.vfs.commit_all().map_err(failed)?;
+    Ok(is_replacing)
+}
+
+/// Ends the replacement. From now on, the volume's files are the folder's.
+pub(super) fn settle(volume: &Volume) -> Result<()> {
+    let marker = volume.dir.join(REPLACING);
+    let removed = if_exists(fs::remove_file(&marker)).map_err(cannot("remove", &marker))?;
+    if removed.is_some() {
+        fs::File::open(&volume.dir)
+            .and_then(|dir| dir.sync_all())
+            .map_err(cannot("sync", &volume.dir))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! What a protected folder is offered at a terminal: its mount at each login, and daily snapshots.
+
+use std::path::Path;
+
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::cli::client::Target;
+use crate::cli::mount::unit::{Unit, check_program, has_systemd, occasion};
+use crate::cli::output::{Output, propose};
+use crate::config::Settings;
+use crate::protocol::operations::schedule::SetSchedule;
+use crate::types::Suggestion;
+use crate::types::error::{Error, Result, failed};
+use crate::volume::mountpoint::memory::remember;
+
+const SCHEDULE_NAME: &str = "daily";
+const KEPT_DAYS: u32 = 30;
+
+fn cannot_set_up(error: std::io::Error) -> Error {
+    failed(format!("cannot set up the mount at {}: {error}", occasion()))
+}
+
+/// Asks, unless the folder has its unit or cannot have one.
+pub(crate) fn wants_autostart(folder: &Path) -> Result<bool> {
+    let is_enabled = Unit::of(folder).map_err(cannot_set_up)?.is_enabled();
+    if is_enabled || !has_systemd() || check_program().is_err() {
+        return Ok(false);
+    }
+    propose(&format!("Mount it at every {}, and again after a crash?", occasion())).map_err(failed)
+}
+
+pub(crate) fn enable_autostart(folder: &Path, volume: &Path) -> Result<()> {
+    remember(folder, volume).and_then(|()| Unit::of(folder)?.enable()).map_err(cannot_set_up)
+}
+
+/// Says what happens after a restart.
+pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String> {
+    let unit = Unit::of(folder).map_err(cannot_set_up)?;
+    let when = occasion();
+    let mount = Suggestion::cairn("mount").path(folder).on(volume);
+    Ok(match (unit.is_enabled(), has_systemd()) {
+        (true, true) => format!("{} mounts it at every {when}", unit.name),
+        (true, false) => format!(
+            "{} is enabled, but systemd is not running; without it, run {mount} after a restart",
+            unit.name
+        ),
+        (false, false) => format!("after a restart the folder is closed until you run {mount}"),
+        (false, true) => format!(
+            "after a restart the folder is closed until you run {mount}; to mount it at every \
+             {when}, run {}",
+            Suggestion::cairn("adopt --autostart").path(folder)
+        ),
+    })
+}
+
+/// Asks, unless the volume takes snapshots already. It need not exist yet.
+pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
+    let schedules = Settings::load(volume).map(|all| all.schedules).unwrap_or_default();
+    if schedules.iter().any(|one| one.task == ScheduleTask::Snapshot || one.name == SCHEDULE_NAME) {
+        return Ok(false);
+    }
+    propose(&format!("Keep a snapshot of each day for {KEPT_DAYS} days?")).map_err(failed)
+}
+
+pub(crate) fn schedule_snapshots(volume: &Path, output: &Output) -> Result<()> {
+    let schedule = ScheduleSpec {
+        name: SCHEDULE_NAME.to_owned(),
+        task: ScheduleTask::Snapshot,
+        every: "1d".to_owned(),
+        keep_daily: Some(KEPT_DAYS),
+        ..ScheduleSpec::default()
+    };
+    let request = SetSchedule { schedule, replace: false };
+    Target::of_volume(Some(volume.to_owned()))?.call(&request, output)?;
+    output.note(&format!("the schedule \"{SCHEDULE_NAME}\" keeps snapshots for {KEPT_DAYS} days"));
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! `cairn backend eject`, for all of the user's mounted folders that have a backend on the disk.
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use super::text;
+use crate::backends::BackendSpec;
+use crate::cli::client::{Target, is_same_directory};
+use crate::cli::folders::{Folder, own_folders};
+use crate::cli::output::{Output, shown};
+use crate::config::Settings;
+use crate::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::replication::BackendState;
+use crate::runtime::Mount;
+use crate::types::error::{ErrorCode, Result, failed, usage};
+use crate::types::{Suggestion, printable};
+
+/// The output of `cairn backend eject`.
+#[derive(Serialize)]
+struct Ejected {
+    #[serde(flatten)]
+    named: EjectedBackend,
+    /// The backends of other folders on the same disk.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    others: Vec<OtherBackend>,
+}
+
+#[derive(Serialize)]
+struct OtherBackend {
+    folder: String,
+    #[serde(flatten)]
+    backend: EjectedBackend,
+}
+
+/// Returns the filesystem of an existing path.
+fn filesystem_of(path: &Path) -> Option<String> {
+    Some(Mount::containing(&path.canonicalize().ok()?, &Mount::all().ok()?)?.device.clone())
+}
+
+fn backends_of(target: &Target) -> Result<Vec<BackendSpec>> {
+    Ok(Settings::load(target.volume()).map_err(usage)?.config.backends)
+}
+
+/// Returns the filesystem of a backend, unless it also holds the volume and so cannot be removed.
+fn disk_of(spec: &BackendSpec, target: &Target) -> Option<String> {
+    filesystem_of(&spec.path()?)
+        .filter(|disk| Some(disk) != filesystem_of(target.volume()).as_ref())
+}
+
+fn mounted_folders() -> impl Iterator<Item = Folder> {
+    own_folders().into_iter().filter(|folder| folder.is_mounted)
+}
+
+fn is_named(spec: &BackendSpec, name: &str) -> bool {
+    spec.id.as_str() == name || spec.is_on_disk(name)
+}
+
+/// Returns a mounted folder with a backend that `name` stands for.
+fn folder_with(name: &str) -> Result<Option<Target>> {
+    let mut found: Option<(Target, Option<String>)> = None;
+    for Folder { target, .. } in mounted_folders() {
+        let backends = backends_of(&target)?;
+        let Some(spec) = backends.iter().find(|spec| is_named(spec, name)) else { continue };
+
+        let disk = disk_of(spec, &target);
+        match &found {
+            Some((_, Some(other))) if disk.as_ref().is_some_and(|disk| disk != other) => {
+                return Err(usage(format!("{} stands for several disks", printable(name)))
+                    .with_hint("name the path at which the disk is mounted"));
+            }
+            Some((_, Some(_))) => {}
+            _ => found = Some((target, disk)),
+        }
+    }
+    Ok(found.map(|(target, _)| target))
+}
+
+/// Ejects the backends that `folder` has on `disk`.
+fn eject_from(
+    folder: &Folder,
+    disk: &str,
+    request: &EjectBackend,
+    json: bool,
+) -> Result<Vec<EjectedBackend>> {
+    let mut backends = backends_of(&folder.target)?;
+    backends.retain(|spec| disk_of(spec, &folder.target).as_deref() == Some(disk));
+    if backends.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let output = &Output::new(json);
+    let locations = folder.target.call(&ListBackends {}, output)?;
+    let mut ejected = Vec::new();
+    for spec in backends {
+        let id = spec.id.to_string();
+        // It is ejected already, or is another disk that takes turns at this path.
+        let is_down = locations.iter().any(|one| one.id == id && one.state == BackendState::Down);
+        if is_down != request.undo {
+            continue;
+        }
+        match folder.target.call(&EjectBackend { id, ..*request }, output) {
+            Ok(backend) => ejected.push(backend),
+            Err(error) if is_down && error.code == ErrorCode::Degraded => {}
+            Err(error) => return Err(output.failure(&error)),
+        }
+    }
+    Ok(ejected)
+}
+
+fn warn_unless_removable(backend: &EjectedBackend, target: &Target, output: &Output) {
+    if backend.ejected && !backend.removable {
+        let set = Suggestion::cairn("backend set").arg(&backend.id).words("removable=1");
+        let set = set.on(target.volume());
+        output.note(&format!("its absence counts as an outage, unless you run {set}"));
+    }
+}
+
+pub(super) fn eject(
+    mut request: EjectBackend,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<()> {
+    if request.id.contains('/') {
+        request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
+    }
+    let is_implied = volume.is_none();
+    let target = match Target::of_volume(volume) {
+        Err(error) if is_implied && error.code == ErrorCode::NotFound => {
+            folder_with(&request.id)?.ok_or(error)?
+        }
+        Ok(usual)
+            if is_implied && !backends_of(&usual)?.iter().any(|one| is_named(one, &request.id)) =>
+        {
+            folder_with(&request.id)?.unwrap_or(usual)
+        }
+        target => target?,
+    };
+
+    let named = target.call(&request, output)?;
+    warn_unless_removable(&named, &target, output);
+    let spec = backends_of(&target)?.into_iter().find(|spec| spec.id == named.id);
+    let disk = spec.and_then(|spec| disk_of(&spec, &target));
+
+    let mut others = Vec::new();
+    let mut failure = None;
+    let is_other = |folder: &Folder| !is_same_directory(folder.target.volume(), target.volume());
+    for (folder, disk) in mounted_folders().filter(is_other).zip(disk.iter().cycle()) {
+        match eject_from(&folder, disk, &request, output.is_json()) {
+            Ok(backends) => others.extend(backends.into_iter().map(|backend| {
+                warn_unless_removable(&backend, &folder.target, output);
+                OtherBackend { folder: shown(&folder.path), backend }
+            })),
+            Err(error) => {
+                failure.get_or_insert(
+                    error.after(&format!("{} uses the disk too", shown(&folder.path))),
+                );
+            }
+        }
+    }
+
+    let is_alone = others.is_empty();
+    let mut lines = vec![text::ejected(&named, is_alone && failure.is_none())];
+    if !is_alone {
+        lines[0] = format!(
+            "{}: {}",
+            shown(&target.mountpoint().unwrap_or(target.volume().into())),
+            lines[0]
+        );
+        lines.extend(
+            others
+                .iter()
+                .map(|one| format!("{}: {}", one.folder, text::ejected(&one.backend, false))),
+        );
+        lines.extend(
+            (named.ejected && failure.is_none()).then(|| "The disk can be unmounted.".to_owned()),
+        );
+    }
+    output.lines(&Ejected { named, others }, &lines);
+    failure.map_or(Ok(()), Err)
+}

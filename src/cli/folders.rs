@@ -1,0 +1,42 @@
+//! Lists the folders of this user: those that are mounted, and adopted ones that are not.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use super::client::{Target, present_volume};
+use crate::types::named_path;
+use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::volume::mountpoint::memory::remembered_volumes;
+use crate::volume::mountpoint::transition::Transition;
+use crate::volume::owner::own_volume;
+
+pub(super) struct Folder {
+    pub path: PathBuf,
+    pub target: Target,
+    pub is_mounted: bool,
+}
+
+fn folder_of(volume: PathBuf) -> Option<Folder> {
+    // Selecting another user's volume would run the whole command as that user.
+    let volume = own_volume(&volume).ok()?;
+    let target = Target::of_volume(Some(named_path(&volume))).ok()?.for_monitoring();
+    if let Some(path) = target.mountpoint() {
+        return Some(Folder { path, target, is_mounted: true });
+    }
+
+    if Transition::has_left(&volume) {
+        return None;
+    }
+    let adopting = Transition::Adopting.folder(&volume).ok().flatten();
+    let path = adopting.or_else(|| Some(AdoptedFolder::of_volume(&volume)?.path().to_owned()))?;
+    Some(Folder { path, target, is_mounted: false })
+}
+
+/// Returns the folders in the order of their paths.
+pub(super) fn own_folders() -> Vec<Folder> {
+    let volumes: BTreeSet<PathBuf> = remembered_volumes().map(present_volume).collect();
+
+    let mut folders: Vec<Folder> = volumes.into_iter().filter_map(folder_of).collect();
+    folders.sort_by(|one, other| one.path.cmp(&other.path));
+    folders
+}

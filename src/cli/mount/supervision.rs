@@ -1,0 +1,129 @@
+//! Lets a folder's unit run its daemon, and tells the desktop if that unit cannot mount.
+
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::unit::{Unit, has_systemd};
+use crate::backends::BackendSpec;
+use crate::cli::args::mount::Mount;
+use crate::cli::client::{Target, is_same_directory, mounts};
+use crate::cli::output::Output;
+use crate::config::Settings;
+use crate::protocol::operations::status::report::ListBackends;
+use crate::replication::BackendState;
+use crate::runtime::desktop;
+use crate::types::error::{Error, Result, failed, usage};
+use crate::types::{Suggestion, printable};
+use crate::volume::identity::Lock;
+use crate::volume::mountpoint::memory::remembered;
+
+/// For each URL scheme, the start of the variables in which its client looks for credentials.
+const CREDENTIAL_VARIABLES: [(&str, &str); 5] = [
+    ("s3:", "AWS_"),
+    ("azure:", "AZURE_"),
+    ("gcs:", "GOOGLE_"),
+    ("sftp:", "SSH_AUTH_SOCK"),
+    ("rclone:", "RCLONE_"),
+];
+/// Variables of Cairn that mean nothing to a daemon.
+const CLIENT_VARIABLES: [&str; 2] = ["CAIRN_VOLUME", "CAIRN_PASSPHRASE"];
+/// Failures that follow each other within this time are one condition.
+const SAME_FAILURE_WITHIN: Duration = Duration::from_mins(15);
+
+fn variables() -> impl Iterator<Item = String> {
+    std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())
+}
+
+/// Returns whether the unit's daemon would be the one that the request asks for.
+fn is_plain(request: &Mount) -> bool {
+    let sets_daemon =
+        |name: String| name.starts_with("CAIRN_") && !CLIENT_VARIABLES.contains(&&*name);
+    request.options.is_empty()
+        && !request.read_only
+        && !request.take_over
+        && request.http.http.is_none()
+        && request.follow.is_none()
+        && request.cluster.is_none()
+        && request.store.is_none()
+        && !variables().any(sets_daemon)
+}
+
+fn may_use_shell_credentials(spec: &BackendSpec) -> bool {
+    let sources = spec.local_sources();
+    if !sources.is_empty() {
+        return sources.iter().any(|source| !source.contains("=file:"));
+    }
+    let mut usual = CREDENTIAL_VARIABLES.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
+    usual.any(|(_, start)| variables().any(|name| name.starts_with(start)))
+}
+
+/// Fails unless the unit's mount is as good as one from this shell.
+fn check_mount(volume: &Path, output: &Output) -> Result<()> {
+    let target = Target::of_volume(Some(volume.to_owned()))?;
+    if target.mountpoint().is_none() {
+        return Err(failed("its mount is not visible here"));
+    }
+
+    let locations = target.call(&ListBackends {}, output)?;
+    let specs = Settings::load(volume).map_err(usage)?.config.backends;
+    for spec in specs.iter().filter(|spec| may_use_shell_credentials(spec)) {
+        let found = locations.iter().find(|one| one.id == spec.id.as_str());
+        if found.is_some_and(|one| one.state == BackendState::Down) {
+            let set = Suggestion::cairn("backend set").arg(&spec.id).words("auth=file:FILE");
+            return Err(failed(format!(
+                "it cannot reach backend \"{}\", and does not see this shell's environment; if the \
+                 credentials are there, put them in a file and run {}",
+                spec.id,
+                set.on(volume)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Mounts the volume through the mountpoint's unit, if that is enabled, so that a daemon that dies is
+/// restarted. Returns `false` if the caller must start the daemon.
+pub(super) fn mount_through_unit(request: &Mount, volume: &Path, output: &Output) -> bool {
+    let Ok(mountpoint) = request.mountpoint.canonicalize() else { return false };
+    let Some(unit) = Unit::of(&mountpoint).ok().filter(Unit::is_enabled) else { return false };
+    let is_its_volume = remembered(&mountpoint).is_some_and(|own| is_same_directory(&own, volume));
+    if !has_systemd() || !is_its_volume || !is_plain(request) {
+        return false;
+    }
+
+    let started = unit.start().map_err(failed);
+    let Err(error) =
+        started.and_then(|()| check_mount(volume, output).inspect_err(|_| unit.stop()))
+    else {
+        return true;
+    };
+    output.note(&format!(
+        "warning: mounting without {}, so nothing restarts the daemon: {error}",
+        unit.name
+    ));
+    false
+}
+
+/// Shows the failure of a unit's mount on the desktop, once however often the unit is restarted.
+pub(super) fn report_failure(mountpoint: &Path, failure: &Error) {
+    let is_served =
+        mounts().iter().any(|one| one.mountpoint == mountpoint && Lock::is_held(&one.volume));
+    let directory = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let Some(directory) = directory.filter(|_| !is_served && desktop::has_session_bus()) else {
+        return;
+    };
+
+    let digest = blake3::hash(mountpoint.as_os_str().as_bytes());
+    let marker = directory.join(format!("cairn-{}.failed", &digest.to_hex()[..32]));
+    let age = marker.metadata().and_then(|found| found.modified()).map(|time| time.elapsed());
+    let is_known = matches!(age, Ok(Ok(age)) if age < SAME_FAILURE_WITHIN);
+
+    let name = printable(&mountpoint.file_name().unwrap_or_default().to_string_lossy());
+    let summary = format!("{name} is not mounted");
+    let shown = if is_known { Ok(()) } else { desktop::notify(&summary, &failure.to_string()) };
+    if let Err(error) = shown.and_then(|()| File::create(marker)) {
+        tracing::info!(%error, "cannot show the failure on the desktop");
+    }
+}

@@ -1,0 +1,129 @@
+//! `cairn status --all`: a line for each of the user's folders.
+
+use serde::Serialize;
+
+use super::query::{check_code, query, state_label};
+use crate::cli::folders::{Folder, own_folders};
+use crate::cli::output::{Output, shown};
+use crate::cli::table::Table;
+use crate::runtime::in_parallel;
+use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::{ByteSize, Suggestion, counted, grouped, named_path};
+use crate::volume::file_names::printable_once;
+use crate::volume::mountpoint::transition::Transition;
+
+/// The output of `cairn status --all`.
+#[derive(Serialize)]
+struct Folders {
+    folders: Vec<Row>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    folder: String,
+    volume: String,
+    /// The state of the volume, `not_mounted` or `not_responding`.
+    state: &'static str,
+    summary: String,
+    next_step: Option<String>,
+    files: Option<u64>,
+    bytes: Option<u64>,
+    #[serde(skip)]
+    label: &'static str,
+    /// How `--check` fails.
+    #[serde(skip)]
+    code: Option<ErrorCode>,
+}
+
+impl Row {
+    fn of(folder: &Folder) -> Self {
+        let volume = folder.target.volume();
+        let mount = Suggestion::cairn("mount").path(&folder.path).on(volume);
+        let next_step = if folder.is_mounted || folder.path.exists() {
+            format!("Run {mount}.")
+        } else {
+            let mount = Suggestion::cairn("mount NEW_PATH").on(volume);
+            format!("It is not there. Mount its disk, or if it was renamed, run {mount}.")
+        };
+        let unmounted = Self {
+            folder: shown(&folder.path),
+            volume: named_path(volume).display().to_string(),
+            state: "not_mounted",
+            summary: "Its files are in its volume.".to_owned(),
+            next_step: Some(next_step),
+            files: None,
+            bytes: None,
+            label: "not mounted",
+            code: Some(ErrorCode::Degraded),
+        };
+        if !folder.is_mounted {
+            let Err(moving) = Transition::refuse_any(volume) else { return unmounted };
+            return unmounted.explained_by(&moving);
+        }
+
+        // Each folder has hints of its own, and no progress display.
+        match query(&folder.target, &Output::new(true)) {
+            Ok(status) => Self {
+                state: status.state.as_str(),
+                label: state_label(&status),
+                code: check_code(&status),
+                files: Some(status.files),
+                bytes: Some(status.bytes),
+                summary: status.summary,
+                next_step: status.next_step,
+                ..unmounted
+            },
+            Err(error) => Self {
+                state: "not_responding",
+                label: "not responding",
+                code: Some(error.code),
+                ..unmounted.explained_by(&error)
+            },
+        }
+    }
+
+    fn explained_by(self, error: &Error) -> Self {
+        let next_step = error.hint().map(str::to_owned);
+        Self { summary: error.problem().to_owned(), next_step, ..self }
+    }
+}
+
+pub(super) fn has_folders() -> bool {
+    !own_folders().is_empty()
+}
+
+pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
+    let all = Folders { folders: in_parallel(&own_folders(), Row::of) };
+    if all.folders.is_empty() {
+        output.lines(&all, &[]);
+        output.note("you have no folder yet; protect one with `cairn adopt FOLDER --backend URL`");
+        return Ok(());
+    }
+
+    let mut table =
+        Table::new(&["FOLDER", "STATE", "FILES", "SIZE", "SUMMARY"]).right_align(&[2, 3]);
+    let mut steps = Vec::new();
+    for row in &all.folders {
+        table.row(vec![
+            row.folder.clone(),
+            row.label.to_owned(),
+            row.files.map_or_else(|| "-".to_owned(), grouped),
+            row.bytes.map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string()),
+            printable_once(&row.summary),
+        ]);
+        let step = row.next_step.as_deref().map(printable_once);
+        steps.extend(step.map(|step| format!("{}: {step}", row.folder)));
+    }
+    output.lines(&all, &table.lines());
+    steps.iter().for_each(|step| output.note(step));
+
+    let codes: Vec<ErrorCode> = all.folders.iter().filter_map(|row| row.code).collect();
+    let worst = codes.iter().max_by_key(|code| crate::cli::exit::exit_code(**code));
+    match worst.filter(|_| check) {
+        Some(code) => {
+            let folders = counted(codes.len() as u64, "folder is", "folders are");
+            Err(Error::new(*code, format!("{folders} not ok")))
+        }
+        None => Ok(()),
+    }
+}

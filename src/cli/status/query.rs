@@ -1,0 +1,48 @@
+//! Gets the status of a volume, and judges it for `--check`.
+
+use std::path::Path;
+
+use crate::cli::client::Target;
+use crate::cli::output::{Output, shown};
+use crate::protocol::operations::status::report::{GetStatus, VolumeState};
+use crate::protocol::operations::status::volume::VolumeStatus;
+use crate::types::Suggestion;
+use crate::types::error::{ErrorCode, Result};
+
+pub(super) fn query(target: &Target, output: &Output) -> Result<VolumeStatus> {
+    let dead_mount = target.dead_mount();
+    let mut status = target.call(&GetStatus {}, output)?;
+    if let Some(mountpoint) = dead_mount {
+        report_dead_mount(&mut status, &mountpoint, target.volume());
+    }
+    Ok(status)
+}
+
+/// Puts a mount without a daemon first in the verdict. The volume itself cannot know of it.
+fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path) {
+    let problem =
+        format!("The daemon of {} has exited, so no file opens there.", shown(mountpoint));
+    if status.state == VolumeState::Ok {
+        status.state = VolumeState::Degraded;
+        status.summary = problem;
+    } else {
+        status.summary = format!("{problem} {}", status.summary);
+    }
+
+    status.safety.iter_mut().for_each(|safety| safety.awaits_disk = false);
+    let mount = Suggestion::cairn("mount").path(mountpoint).on(volume);
+    status.next_step = Some(format!("Run {mount}; daemon.log in the volume may have the cause."));
+}
+
+/// Returns how `--check` fails, or `None` if it passes.
+pub(super) fn check_code(status: &VolumeStatus) -> Option<ErrorCode> {
+    let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
+    let is_stuck = conditions.any(|condition| condition.kind.needs_operator());
+    let code = if is_stuck { ErrorCode::Damaged } else { ErrorCode::Degraded };
+    (status.state != VolumeState::Ok).then_some(code)
+}
+
+/// Returns the state for a person. A laptop without its disk is the normal case, and no emergency.
+pub(super) fn state_label(status: &VolumeStatus) -> &'static str {
+    if status.awaits_disk() { "waiting for a disk" } else { status.state.as_str() }
+}

@@ -1,0 +1,316 @@
+//! The dialogue of `cairn recover`, which leads from a disk or a bucket to mounted folders.
+
+use std::io::IsTerminal;
+use std::path::{Component, Path, PathBuf};
+
+use super::recover::Recover;
+use super::setup::volume_dir;
+use crate::archive::backup::schedule::ScheduleTask;
+use crate::backends::BackendSpec;
+use crate::cli::adopt::offers::{
+    describe_autostart, enable_autostart, schedule_snapshots, wants_autostart, wants_snapshots,
+};
+use crate::cli::args::path::expand_home;
+use crate::cli::client::{Target, holder_of, is_same_directory};
+use crate::cli::folders::{Folder, own_folders};
+use crate::cli::mount::command::{check_mountpoint, mount_existing};
+use crate::cli::mount::warnings::foreign_owner_advice;
+use crate::cli::output::{
+    Output, ask_for_text, is_interactive, line, print_stderr, propose, shown,
+};
+use crate::config::{Config, FORMER_OWNER_KEY, FileOwner, Settings};
+use crate::protocol::operations::settings::ConfirmSettings;
+use crate::runtime::{Directory, base_directory, is_closed};
+use crate::types::error::{Error, Result, failed, usage};
+use crate::types::{Suggestion, printable, readable_url};
+use crate::volume::identity::Identity;
+use crate::volume::mountpoint::memory::{remember, remembered};
+use crate::volume::recovery::held_folders::HeldFolder;
+use crate::volume::recovery::wrong_source::unreadable_below;
+use crate::volume::settings::protections::Protections;
+use crate::volume::startup::Intent;
+
+/// Directories whose files the system runs. A backend cannot propose a mountpoint in them.
+const SYSTEM_DIRECTORIES: [&str; 10] =
+    ["/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/run", "/sbin", "/usr", "/var/spool"];
+
+/// Returns whether the recovery may ask questions.
+pub(super) fn converses(output: &Output) -> bool {
+    !output.is_json() && is_interactive() && std::io::stdout().is_terminal()
+}
+
+/// Returns the path that a backend has recorded, unless files there could run without being asked to.
+fn proposed_path(recorded: Option<&str>) -> Option<PathBuf> {
+    let path = expand_home(recorded?.into()).ok()?;
+    let is_ordinary = |part: Component<'_>| match part {
+        Component::Normal(name) => name != "bin" && !name.as_encoded_bytes().starts_with(b"."),
+        other => other == Component::RootDir,
+    };
+    let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
+    let is_visible = Path::new(recorded?.trim_start_matches('~')).components().all(is_ordinary);
+    (path.is_absolute() && path.file_name().is_some() && is_visible && !is_system).then_some(path)
+}
+
+/// Returns the name of the folder, or else one for its backend.
+fn name_of(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
+    if let Some(name) = proposed_path(recorded).as_deref().and_then(Path::file_name) {
+        return Ok(name.into());
+    }
+    let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
+    let address = spec.url.split('?').next().unwrap_or_default().trim_end_matches('/');
+    let last = address.rsplit('/').next().unwrap_or_default();
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
+    Ok(if !last.is_empty() && last.chars().all(is_plain) { last } else { spec.id.as_str() }.into())
+}
+
+/// Returns a path for a recovered volume, where an adoption would put it.
+pub(super) fn unused_volume(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
+    let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let first = data.join("cairn").join(name_of(url, recorded)?);
+    let mut unused = first.clone();
+    let mut number = 1;
+    // The directory of an interrupted recovery is used again.
+    while Identity::exists(&unused) {
+        number += 1;
+        unused.clone_from(&first);
+        unused.as_mut_os_string().push(format!("-{number}"));
+    }
+    Ok(unused)
+}
+
+fn describe(held: &HeldFolder) -> Result<String> {
+    let name = match &held.folder {
+        Some(folder) => folder.clone(),
+        None => name_of(&held.url, None)?.display().to_string(),
+    };
+    Ok(printable(&format!("{name} ({})", held.contents)))
+}
+
+/// Returns the folder of this user that has the backend `url`.
+fn folder_using(url: &str) -> Option<PathBuf> {
+    let spec = BackendSpec::parse(url, &[]).ok()?;
+    let uses_it = |folder: &Folder| {
+        let settings = Settings::load(folder.target.volume());
+        settings.is_ok_and(|all| all.backends.iter().any(|known| known.is_same_place(&spec)))
+    };
+    own_folders().into_iter().find(uses_it).map(|folder| folder.path)
+}
+
+/// Names a directory without settings by its path, as a user would.
+fn recovery_command(url: &str) -> Suggestion {
+    let command = Suggestion::cairn("recover --from");
+    match BackendSpec::parse(url, &[]).ok().and_then(|spec| spec.path()) {
+        Some(path) if url.starts_with("file:") && !url.contains('?') => command.path(path),
+        _ => command.arg(readable_url(url)),
+    }
+}
+
+/// Lists the folders of a disk or a bucket. At a terminal, calls `recover` with each one that the user
+/// wants, and the directory for its volume.
+pub(super) fn choose_folders(
+    request: &Recover,
+    folders: &[HeldFolder],
+    output: &Output,
+    mut recover: impl FnMut(&HeldFolder, &Path) -> Result<()>,
+) -> Result<()> {
+    let volume_for = |held: &HeldFolder| {
+        if request.names_volume() {
+            volume_dir(request.volume.as_ref())
+        } else {
+            unused_volume(&held.url, held.folder.as_deref())
+        }
+    };
+
+    let source = printable(&readable_url(&request.from));
+    let mut listing = vec![format!("{source} is not a backend itself, but holds these folders:")];
+    for held in folders {
+        listing.push(format!("  {}", describe(held)?));
+        if !converses(output) {
+            let mut command = recovery_command(&held.url);
+            if let Some(id) = held.volume {
+                command = command.words("--volume-id").arg(id);
+            }
+            listing.push(format!("    to recover it, run {}", command.on(volume_for(held)?)));
+        }
+    }
+    let top = BackendSpec::parse(&request.from, &[]).ok().and_then(|spec| spec.path());
+    listing.extend(top.as_deref().and_then(unreadable_below));
+    if !converses(output) {
+        return Err(failed(listing.join("\n")));
+    }
+    listing.iter().for_each(print_stderr);
+
+    // The failure of one folder must not keep the user from the others.
+    let mut outcome = None;
+    for held in folders {
+        if let Some(folder) = folder_using(&held.url).filter(|_| !request.names_volume()) {
+            print_stderr(format_args!("\n{} is on this machine already.", shown(&folder)));
+            outcome.get_or_insert(Ok(()));
+            continue;
+        }
+        if !propose(&format!("\nRecover {}?", describe(held)?)).map_err(failed)? {
+            continue;
+        }
+        let recovered = recover(held, &volume_for(held)?);
+        if request.names_volume() {
+            return recovered;
+        }
+        let recovered = recovered.map_err(|error| {
+            print_stderr(format_args!("cairn: {error}"));
+            Error::new(error.code, "not every folder is back; see above")
+        });
+        outcome = Some(outcome.unwrap_or(Ok(())).and(recovered));
+    }
+    outcome.unwrap_or_else(|| Err(failed("nothing was recovered")))
+}
+
+/// Makes the files of another account this user's, on request. Otherwise says how.
+pub(super) fn settle_owner(
+    owner: FileOwner,
+    is_requested: bool,
+    dir: &Path,
+    output: &Output,
+) -> Result<()> {
+    if !owner.is_foreign() {
+        return Ok(());
+    }
+    let question =
+        format!("The files belong to uid {}, which is not yours. Take them over?", owner.uid);
+    let is_wanted = is_requested || converses(output) && propose(&question).map_err(failed)?;
+    if !is_wanted {
+        print_stderr(format_args!("cairn: {}", foreign_owner_advice(owner, dir)));
+        return Ok(());
+    }
+
+    let values = [(FORMER_OWNER_KEY.to_owned(), owner.to_string())].into();
+    Config::set(dir, &values).map(drop).map_err(failed)
+}
+
+/// Returns why `folder` cannot become the mountpoint of the volume `dir`.
+fn obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
+    if holder_of(folder).is_some() {
+        return Some("is in a mounted volume");
+    }
+    if remembered(folder)
+        .is_some_and(|other| Identity::exists(&other) && !is_same_directory(&other, dir))
+    {
+        return Some("belongs to another volume");
+    }
+    let found = folder.metadata().ok()?;
+    let is_empty = || folder.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+    (!found.is_dir() || !is_closed(&found) && !is_empty()).then_some("is not empty")
+}
+
+/// Asks for a mountpoint until the user names a usable one, and creates it. `None` means no mount.
+fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>> {
+    let mut is_chosen = false;
+    loop {
+        let mut problem = obstacle(&folder, dir).map(str::to_owned);
+        if is_chosen && problem.is_none() {
+            let made = Directory::create_all(&folder, 0o777).and_then(|made| made.canonical_path());
+            match made.map_err(failed).and_then(|made| check_mountpoint(dir, &made).map(|()| made))
+            {
+                Ok(made) => return Ok(Some(made)),
+                Err(error) => problem = Some(format!("cannot be used ({})", error.problem())),
+            }
+        }
+
+        let question = match &problem {
+            Some(problem) => {
+                format!("{} {problem}. Where should it be mounted? [a path, or N]", shown(&folder))
+            }
+            None => format!("Mount it at {}? [Y/n, or another path]", shown(&folder)),
+        };
+        let Some(answer) = ask_for_text(&question).map_err(failed)? else { return Ok(None) };
+        is_chosen = match answer.to_lowercase().as_str() {
+            "" | "y" | "yes" if problem.is_none() => true,
+            "" | "n" | "no" => return Ok(None),
+            _ if answer.starts_with(['/', '~', '.']) => {
+                folder = std::path::absolute(expand_home(answer.into()).map_err(usage)?)
+                    .map_err(failed)?;
+                true
+            }
+            _ => {
+                print_stderr("A path starts with /, ~ or a dot.");
+                false
+            }
+        };
+    }
+}
+
+/// Offers the schedules, hooks and tokens that the recovery has disabled, or else daily snapshots.
+fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
+    let disabled = Protections::disabled(target.volume())?;
+    let snapshots = disabled.schedules.iter().filter(|one| one.task == ScheduleTask::Snapshot);
+
+    // Anything but a snapshot can run a program or send data, so its default answer is no.
+    if disabled.len() > snapshots.count() {
+        if let Err(error) = super::confirm::confirm(target, false, output) {
+            output.note(&format!("{error}; to decide later, run `cairn config confirm`"));
+        }
+    } else if !disabled.schedules.is_empty() {
+        if propose(&format!("Enable the {}?", disabled.names().join(" and the ")))
+            .map_err(failed)?
+        {
+            target.call(&ConfirmSettings { discard: false, reviewed: None }, output)?;
+        }
+    } else if wants_snapshots(target.volume())? {
+        schedule_snapshots(target.volume(), output)?;
+    }
+    Ok(())
+}
+
+/// Offers to mount the volume that was recovered from `url`, as an adoption would leave it. Returns
+/// whether it is mounted.
+pub(super) fn offer_mount(
+    url: &str,
+    recorded: Option<&str>,
+    dir: &Path,
+    output: &Output,
+) -> Result<bool> {
+    let usual = match proposed_path(recorded) {
+        Some(path) => path,
+        None => expand_home(Path::new("~").join(name_of(url, None)?)).map_err(usage)?,
+    };
+    print_stderr(
+        "A mount makes this machine the one that writes. Say no if another one still does.",
+    );
+    let Some(folder) = choose_mountpoint(usual, dir)? else { return Ok(false) };
+    let autostart = wants_autostart(&folder)?;
+
+    // Here the user sees a wait for the previous owner, or its refusal. A unit would only log them.
+    let target = Target::of_volume(Some(dir.to_owned()))?;
+    output.set_volume(dir);
+    target
+        .open(Intent::Own)
+        .map_err(|error| error.after("the volume was recovered, but not mounted"))?
+        .close()?;
+
+    remember(&folder, dir).map_err(failed)?;
+    if autostart {
+        enable_autostart(&folder, dir)?;
+    }
+    mount_existing(dir, &folder, output)?;
+    offer_schedules(&target, output)?;
+
+    line(&format!(
+        "{} is back. Keep its backends attached until {} says ok.",
+        shown(&folder),
+        Suggestion::cairn("status").path(&folder)
+    ));
+    output.note(&describe_autostart(&folder, dir)?);
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backend_cannot_propose_a_place_where_files_run() {
+        assert_eq!(proposed_path(Some("/srv/data")), Some("/srv/data".into()));
+        for path in ["/etc/cron.d", "/srv/../etc", "~/.config/autostart", "~/bin", "data", "/"] {
+            assert_eq!(proposed_path(Some(path)), None, "{path}");
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Applies the volume's [`OwnerMap`] to the ids in requests and replies.
+
+use fuser::{Owner, ReplyCreate};
+
+use super::reply::send_created;
+use crate::config::OwnerMap;
+use crate::vfs::interface::{Entry, Opened};
+
+#[derive(Clone, Copy)]
+pub(super) struct Owners(pub OwnerMap);
+
+impl Owners {
+    /// Returns the owner to store for a file that `caller` creates.
+    pub fn stored(self, caller: Owner) -> Owner {
+        Owner { uid: self.0.stored_uid(caller.uid), gid: self.0.stored_gid(caller.gid) }
+    }
+
+    pub fn shown(self, mut entry: Entry) -> Entry {
+        entry.record.uid = self.0.shown_uid(entry.record.uid);
+        entry.record.gid = self.0.shown_gid(entry.record.gid);
+        entry
+    }
+
+    /// Returns a function that passes an entry to `send` as the kernel is to see it.
+    pub fn sending<R>(self, send: impl FnOnce(R, Entry)) -> impl FnOnce(R, Entry) {
+        move |reply, entry| send(reply, self.shown(entry))
+    }
+
+    pub fn sending_created(self) -> impl FnOnce(ReplyCreate, (Entry, Opened)) {
+        move |reply, (entry, opened)| send_created(reply, (self.shown(entry), opened))
+    }
+}

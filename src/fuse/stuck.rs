@@ -1,0 +1,56 @@
+//! Detects a mount that hangs, and ends the connection of a daemon that was killed while it waited
+//! for its own mount.
+//!
+//! Such a process cannot exit (see `runtime::own_mount`), and every access to its mount hangs. Earlier
+//! releases get there during a restore, and any release if the user points it at a file in the mount.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::mount::UnmountFlags;
+
+use crate::runtime::Mount;
+use crate::runtime::own_mount::MountProbe;
+
+/// How long a mount may take for a request that no backend delays.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Returns whether the daemon of `volume` has been killed, and one of its threads waits for FUSE.
+fn is_stuck(volume: &Path) -> Option<bool> {
+    let lock = fs::read_to_string(volume.join("lock")).ok()?;
+    let pid: u32 = lock.split_whitespace().next()?.parse().ok()?;
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let is_killed = status.lines().any(|line| line.starts_with("State:\tZ"));
+
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+    let waits = |thread: fs::DirEntry| {
+        fs::read_to_string(thread.path().join("wchan")).is_ok_and(|at| at.contains("request_wait"))
+    };
+    Some(is_killed && threads.any(waits))
+}
+
+fn mount_at(mountpoint: &Path) -> Option<Mount> {
+    Mount::all().ok()?.into_iter().rfind(|mount| mount.is_cairn() && mount.point == mountpoint)
+}
+
+/// Returns whether a volume is mounted at `mountpoint`, and does not answer.
+pub(super) fn is_hung(mountpoint: &Path) -> bool {
+    let responds = || MountProbe::default().responds(mountpoint, RESPONSE_TIMEOUT);
+    mount_at(mountpoint).is_some() && matches!(responds(), Ok(false))
+}
+
+/// Aborts the connection at `mountpoint` if its daemon is stuck. The mount is dead afterwards.
+pub(super) fn abort_if_stuck(mountpoint: &Path) -> io::Result<()> {
+    let found = mount_at(mountpoint);
+    let Some(mount) = found.filter(|mount| is_stuck(&mount.source) == Some(true)) else {
+        return Ok(());
+    };
+
+    if rustix::process::geteuid().is_root() {
+        return super::root_mount::unmount(mountpoint, UnmountFlags::FORCE | UnmountFlags::DETACH);
+    }
+    let connection = mount.device.rsplit(':').next().unwrap_or_default();
+    fs::write(format!("/sys/fs/fuse/connections/{connection}/abort"), "1")
+}

@@ -1,0 +1,39 @@
+//! A volume directory that lies beside its folder, as `.NAME.cairn`. It moves with the folder when a
+//! directory above them is renamed.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use crate::volume::identity::Identity;
+
+const SUFFIX: &str = ".cairn";
+
+/// Returns the name of such a volume, for a folder called `folder`.
+pub(crate) fn name_for(folder: &OsStr) -> OsString {
+    OsString::from_iter([".".as_ref(), folder, SUFFIX.as_ref()])
+}
+
+/// Returns whether `volume` has such a name, which may end in a number like `-2`.
+pub(crate) fn is_beside_folder(volume: &Path) -> bool {
+    let name = volume.file_name().unwrap_or_default().as_bytes();
+    let end = name.iter().rposition(|byte| !byte.is_ascii_digit() && *byte != b'-');
+    let stem = &name[..end.map_or(0, |end| end + 1)];
+    stem.starts_with(b".") && stem.ends_with(SUFFIX.as_bytes())
+}
+
+/// Returns the present path of the volume that was mounted from `source`, if it has moved.
+pub(crate) fn moved_with(mountpoint: &Path, source: &Path) -> Option<PathBuf> {
+    if !is_beside_folder(source) || Identity::exists(source) {
+        return None;
+    }
+    let beside = mountpoint.with_file_name(source.file_name()?);
+    Identity::exists(&beside).then_some(beside)
+}
+
+/// Returns the volume directories with such a name that are beside `folder`.
+pub(super) fn volumes_beside(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let parent = folder.canonicalize().ok().and_then(|path| path.parent()?.read_dir().ok());
+    let entries = parent.into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).filter(|path| is_beside_folder(path))
+}

@@ -1,0 +1,126 @@
+//! Lists the folders that a disk or a bucket holds, each in a backend below its top.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::time::Duration;
+
+use url::Url;
+
+use super::wrong_source::{directories_below, has_marker};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::open::open_with_folder;
+use crate::backends::{BackendError, BackendSpec, MARKER, NoMarker, PlainFolder};
+use crate::replication::{Survey, Surveyed, volumes_on_backend};
+use crate::runtime::Bridge;
+use crate::types::VolumeId;
+use crate::types::error::{Error, Result, failed};
+use crate::volume::backend::connect::open_reader;
+use crate::volume::backend::keys::key_files;
+use crate::volume::settings::saved::SavedSettings;
+
+/// Limits of the search in a bucket, where each folder costs a request.
+const MAX_DEPTH: usize = 2;
+const MAX_FOLDERS: usize = 100;
+const MAX_ENTRIES: usize = 1000;
+const SEARCH_DEADLINE: Duration = Duration::from_mins(2);
+
+pub(crate) struct HeldFolder {
+    pub url: String,
+    /// Present if the backend holds several volumes.
+    pub volume: Option<VolumeId>,
+    /// Its path, if the backend has that in plaintext.
+    pub folder: Option<String>,
+    /// Its size and age, or why they are unknown.
+    pub contents: String,
+}
+
+/// Returns the paths of the backends in a bucket, as lists of names.
+async fn backends_in(top: &dyn PlainFolder) -> Result<Vec<Vec<String>>, BackendError> {
+    let mut found = Vec::new();
+    let mut queue = VecDeque::from([Vec::<String>::new()]);
+    for _ in 0..MAX_FOLDERS {
+        let Some(names) = queue.pop_front() else { break };
+        let prefix: String = names.iter().flat_map(|name| [name, "/"]).collect();
+
+        if !names.is_empty() && top.length(&format!("{prefix}{MARKER}")).await?.is_some() {
+            found.push(names);
+        } else if names.len() < MAX_DEPTH {
+            let below = top.subfolders(&prefix, MAX_ENTRIES).await?;
+            queue.extend(below.into_iter().map(|name| [&names[..], &[name]].concat()));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the URLs of the backends below `source`. They have its settings.
+fn urls_below(source: &BackendSpec, bridge: &Bridge) -> Result<Vec<Url>> {
+    let top = Url::parse(&source.url).map_err(failed)?;
+    if let Some(path) = source.path() {
+        let below = directories_below(&path).into_iter().filter(|dir| has_marker(dir));
+        let mut urls: Vec<Url> = below.filter_map(|dir| Url::from_file_path(dir).ok()).collect();
+        for url in &mut urls {
+            let is_plain = top.scheme() == "file";
+            url.set_query(top.query().filter(|_| is_plain));
+        }
+        return Ok(urls);
+    }
+
+    let (_, Some(folder)) = open_with_folder(&source.read_only().unencoded()) else {
+        return Ok(Vec::new());
+    };
+    let found = bridge.wait_unless_stalled(SEARCH_DEADLINE, backends_in(&*folder));
+    let found = found.map_err(|_| failed("it does not respond"))?.map_err(failed)?;
+    let url_of = |names: Vec<String>| {
+        let mut url = top.clone();
+        url.path_segments_mut().ok()?.pop_if_empty().extend(names);
+        Some(url)
+    };
+    Ok(found.into_iter().filter_map(url_of).collect())
+}
+
+fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFolder>> {
+    let spec = BackendSpec::parse(url, &[]).map_err(failed)?;
+    if !key_files(&spec).map_err(failed)?.is_empty() {
+        let contents = "encrypted".to_owned();
+        return Ok(vec![HeldFolder { url: url.to_owned(), volume: None, folder: None, contents }]);
+    }
+
+    let backend = open_reader(&spec, scratch, KeyStore::of_volume(scratch))?.map_err(failed)?;
+    let volumes = volumes_on_backend(&backend, bridge).map_err(failed)?;
+    let mut folders = Vec::new();
+    for volume in &volumes {
+        let read = Surveyed::read(spec.id.clone(), backend.clone(), volume.id, bridge);
+        let backends = vec![read.map_err(failed)?];
+        let survey = Survey { volume: volume.id, bridge: bridge.clone(), backends };
+        folders.push(HeldFolder {
+            url: url.to_owned(),
+            volume: (volumes.len() > 1).then_some(volume.id),
+            folder: SavedSettings::latest(survey.owners(), Vec::new).and_then(|saved| saved.folder),
+            contents: volume.contents(),
+        });
+    }
+    Ok(folders)
+}
+
+/// Returns the folders below the source of a recovery that has failed with `failure`. There are none
+/// unless it failed because the source is no backend itself.
+pub(crate) fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFolder>> {
+    let Ok(source) = BackendSpec::parse(source, &[]) else { return Ok(Vec::new()) };
+    let mut causes = std::iter::successors(std::error::Error::source(failure), |one| one.source());
+    if !causes.any(<dyn std::error::Error>::is::<NoMarker>) {
+        return Ok(Vec::new());
+    }
+
+    let bridge = Bridge::start(1).map_err(failed)?;
+    let mut folders = Vec::new();
+    for url in urls_below(&source, &bridge)? {
+        let scratch = tempfile::tempdir().map_err(failed)?;
+        // A recovery may get further than this glance, so a damaged backend is listed too.
+        let found = folders_on(url.as_str(), scratch.path(), &bridge).unwrap_or_else(|error| {
+            let contents = error.problem().to_owned();
+            vec![HeldFolder { url: url.into(), volume: None, folder: None, contents }]
+        });
+        folders.extend(found);
+    }
+    Ok(folders)
+}
