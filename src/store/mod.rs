@@ -30,6 +30,7 @@ mod used_bytes;
 mod verify;
 
 pub use self::cache::admission::Kept;
+pub(crate) use self::cache::upcoming::UpcomingLeaves;
 pub use self::error::StoreError;
 pub use self::gc::mark_set::MarkSet;
 pub(crate) use self::gc::retained::RetainedBlocks;

@@ -11,7 +11,7 @@
 //!    commits, and index entries are removed before data, so the index stays correct after a crash.
 //!
 //! A large file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted
-//! with its last leaves. Memory use is the victim set (at most [`BLOCKS_MAX`]) plus the mark.
+//! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the victim set (at most [`BLOCKS_MAX`]) plus the mark.
 
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -157,6 +157,15 @@ struct LocalBlocks {
 }
 
 impl LocalBlocks {
+    /// Leaves out these leaves, and with them the nodes, without which they could not be found.
+    fn spare(&mut self, spared: &HashSet<Cid>) {
+        let count = self.leaves.len();
+        self.leaves.retain(|(_, id)| !spared.contains(id));
+        if self.leaves.len() < count {
+            self.nodes.clear();
+        }
+    }
+
     fn bytes(&self) -> u64 {
         self.leaves.iter().chain(&self.nodes).map(|(place, _)| u64::from(place.len)).sum()
     }
@@ -350,7 +359,10 @@ impl Evictor {
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("replication.evict.begun");
         let survey = self.survey(only)?;
-        let mut chosen = self.choose(&survey.clean, wanted)?;
+        // A user's request and a writer that is short of disk come before any readahead.
+        let is_urgent = only.is_some() || self.store.has_waiting_writer();
+        let spared = if is_urgent { HashSet::new() } else { self.store.upcoming_leaves() };
+        let mut chosen = self.choose(&survey.clean, &spared, wanted)?;
         let mut report = CollectReport::default();
         // A follower has no data of its own, and no other collector for the blocks of deleted files.
         let is_following = self.shared.registry.is_following();
@@ -446,7 +458,7 @@ impl Evictor {
     }
 
     /// Selects about `wanted` bytes, starting with the oldest pin.
-    fn choose(&self, clean: &[Cid], wanted: u64) -> Result<Selection> {
+    fn choose(&self, clean: &[Cid], spared: &HashSet<Cid>, wanted: u64) -> Result<Selection> {
         let mut chosen = Selection::default();
         let whole = *self.whole.lock();
         for root in clean {
@@ -454,6 +466,11 @@ impl Evictor {
                 break;
             }
             let mut held = self.held(root)?;
+            held.spare(spared);
+            if held.leaves.is_empty() && held.nodes.is_empty() {
+                continue;
+            }
+
             let (bytes, left) = (held.bytes(), wanted - chosen.bytes);
             let room = BLOCKS_MAX - chosen.victims.len();
             chosen.roots.insert(*root);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use super::upcoming::Readers;
 use crate::store::local::StoreUsage;
 use crate::types::Cid;
 
@@ -58,6 +59,7 @@ pub(crate) struct Budget {
     eviction_done: Condvar,
     read_times: Mutex<ReadTimes>,
     unsynced: AtomicU64,
+    pub readers: Readers,
 }
 
 impl Budget {
@@ -71,6 +73,7 @@ impl Budget {
             eviction_done: Condvar::new(),
             read_times: Mutex::default(),
             unsynced: AtomicU64::new(0),
+            readers: Readers::default(),
         }
     }
 

@@ -4,3 +4,4 @@
 pub(super) mod admission;
 pub(super) mod budget;
 pub(super) mod read_cache;
+pub(super) mod upcoming;

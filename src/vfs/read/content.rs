@@ -15,7 +15,7 @@ use crate::content::{
 };
 use crate::metadata::InodeRecord;
 use crate::replication::{PatchedFile, ReplicationError, Replicator, Wanted, Whereabouts};
-use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError};
+use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError, UpcomingLeaves};
 use crate::types::macros::component;
 use crate::types::{Cid, Ino, cid};
 use crate::vfs::base::following::FollowedTree;
@@ -321,8 +321,10 @@ impl ContentReader {
         let Some(batch) = readahead.next_batch(at, source.size, leaf, missed) else { return };
         let replica_locations =
             readahead.locations(source.root, || self.locations_of(&source.root));
-        let (until, sent) = self.prefetch_batch(source, &batch, &replica_locations);
+        let upcoming = readahead.upcoming(&self.store);
+        let (until, sent) = self.prefetch_batch(source, &batch, &replica_locations, upcoming);
         readahead.record_prefetch(&batch, until, sent);
+        readahead.limit_to(self.store.readahead_share());
     }
 
     /// Returns the known replica locations of `root`.
@@ -340,6 +342,7 @@ impl ContentReader {
         source: &PrefetchSource<'_>,
         batch: &Range<u64>,
         replica_locations: &Whereabouts,
+        upcoming: Option<&UpcomingLeaves>,
     ) -> (u64, bool) {
         let mut sent = false;
         let mut send = |wanted: Wanted| {
@@ -356,6 +359,7 @@ impl ContentReader {
         let mut span = |span: &LeafSpan| {
             let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };
             if span.offset < batch.start || send(wanted) {
+                upcoming.inspect(|list| list.push(span.offset..span.offset + span.len, span.cid));
                 return ControlFlow::Continue(());
             }
             until = span.offset;

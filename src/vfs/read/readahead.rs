@@ -5,14 +5,18 @@
 //! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a close ends the sequence: fetches in flight complete and are kept, but no
 //! more are started.
 //!
+//! In a cache, the window and its lead stay within the reader's share (`store::cache::upcoming`).
+//!
 //! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it costs
 //! three comparisons per read.
 
 use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
 use crate::replication::Whereabouts;
+use crate::store::{LocalStore, UpcomingLeaves};
 use crate::types::Cid;
 
 /// Maximum window size in bytes.
@@ -34,6 +38,8 @@ pub(crate) struct Readahead {
     stream: Mutex<SequentialStream>,
     /// Cached replica locations, with the root CID that they belong to.
     locations: Mutex<Option<(Cid, Whereabouts)>>,
+    /// Set at the first prefetch. It stays empty unless the store is a cache.
+    upcoming: OnceLock<Option<Arc<UpcomingLeaves>>>,
 }
 
 impl Readahead {
@@ -45,7 +51,20 @@ impl Readahead {
         leaf: u64,
         missed: bool,
     ) -> Option<Range<u64>> {
+        if let Some(Some(upcoming)) = self.upcoming.get() {
+            upcoming.advance_to(at.start);
+        }
         self.stream.lock().read(at, size, leaf, missed)
+    }
+
+    /// Returns the list of the leaves that a cache should keep for this reader.
+    pub fn upcoming(&self, store: &LocalStore) -> Option<&UpcomingLeaves> {
+        self.upcoming.get_or_init(|| store.register_reader()).as_deref()
+    }
+
+    /// Sets how many bytes the following batches may reach ahead of the reader.
+    pub fn limit_to(&self, share: Option<u64>) {
+        self.stream.lock().share = share;
     }
 
     /// Records how much of a batch was requested. See [`SequentialStream::record_prefetch`].
@@ -80,9 +99,19 @@ struct SequentialStream {
     /// A read that reaches this offset triggers the next batch.
     mark: u64,
     local_batches: u32,
+    /// The reader's share of a cache, in bytes.
+    share: Option<u64>,
 }
 
 impl SequentialStream {
+    /// Returns the largest window and lead. A reader has two windows and the lead ahead of it.
+    fn limits(&self, leaf: u64) -> (u64, u64) {
+        let share = self.share.unwrap_or(u64::MAX);
+        let leaf = leaf.max(1);
+        let window = (share / 2 / leaf * leaf).min(MAX_WINDOW).max(leaf);
+        (window, share.saturating_sub(2 * window).min(MAX_LEAD))
+    }
+
     /// Records a read of a file of `size` bytes with leaves of `leaf` bytes, and returns the range
     /// to prefetch, if any. `missed` says that part of the read was not local.
     fn read(&mut self, at: &Range<u64>, size: u64, leaf: u64, missed: bool) -> Option<Range<u64>> {
@@ -104,10 +133,14 @@ impl SequentialStream {
         if !self.cold || self.next < self.mark {
             return None;
         }
+
+        let (max_window, max_lead) = self.limits(leaf);
         if self.window >= MAX_WINDOW {
-            self.lead = (self.lead + MAX_WINDOW).min(MAX_LEAD);
+            self.lead += MAX_WINDOW;
         }
-        self.window = self.window.saturating_mul(4).clamp(leaf, MAX_WINDOW.max(leaf));
+        self.lead = self.lead.min(max_lead);
+        self.window = self.window.saturating_mul(4).clamp(leaf, max_window);
+
         let from = self.requested.max(self.next.next_multiple_of(leaf.max(1)));
         let mut to = from.saturating_add(self.window);
         if self.window >= MAX_WINDOW && leaf <= ALIGNMENT {
@@ -184,6 +217,19 @@ mod tests {
             read_on(&mut stream, leaf * LEAF, LEAF, 1);
             let ahead = stream.requested.saturating_sub(stream.next) / LEAF;
             assert!(ahead <= 40 && (leaf < 16 || ahead >= 16), "{ahead} leaves ahead of {leaf}");
+        }
+    }
+
+    #[test]
+    fn stream_stays_within_its_share_of_a_cache() {
+        for share in [0, 2, 3, 5, 16, 20, 33] {
+            let mut stream = SequentialStream::default();
+            for leaf in 0..200 {
+                read_on(&mut stream, leaf * LEAF, LEAF / 8, 8);
+                stream.share = Some(share * LEAF);
+                let ahead = stream.requested.saturating_sub(stream.next) / LEAF;
+                assert!(leaf < 8 || (1..=share.max(2)).contains(&ahead), "{ahead} of {share}");
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 //! verified on backends.
 
 use std::fs;
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
@@ -430,4 +431,37 @@ fn cache_without_backends_or_size_is_refused() {
     assert!(said.contains("nothing is evicted") && said.contains("backend add"), "{said}");
     let shown = world.cairn(&["--json", "config", "show", "--volume", "volume"]).ok().stdout;
     assert!(shown.contains("\"store.role\"") && shown.contains("\"cache\""), "{shown}");
+}
+
+#[test]
+fn parallel_streams_download_each_leaf_once() {
+    const STREAMS: u64 = 16;
+    const FILE_MIB: usize = 12;
+    let world = World::mountable();
+    let volume = cache(&world, &["b"], "min=1,target=1", "64MiB");
+    let mount = volume.mount();
+    let contents: Vec<Vec<u8>> = (0..STREAMS).map(|n| bytes(n, FILE_MIB << 20)).collect();
+    for (n, data) in contents.iter().enumerate() {
+        fs::write(mount.path(&format!("f{n}")), data).unwrap();
+    }
+    until_settled(&volume);
+    volume.cairn(&["cache", "drop", &mount.text("")]).ok();
+    mount.umount().ok();
+
+    // The streams take turns, like players that all run at one speed.
+    let mount = volume.mount();
+    let open = |n| fs::File::open(mount.path(&format!("f{n}"))).unwrap();
+    let mut streams: Vec<fs::File> = (0..STREAMS).map(open).collect();
+    let mut piece = vec![0; 128 << 10];
+    for offset in (0..FILE_MIB << 20).step_by(piece.len()) {
+        for (stream, data) in streams.iter_mut().zip(&contents) {
+            stream.read_exact(&mut piece).unwrap();
+            assert!(piece == data[offset..][..piece.len()]);
+        }
+    }
+    drop(streams);
+
+    let downloaded = volume.status()["backends"][1]["read_bytes"].as_u64().unwrap() / MIB;
+    let read = STREAMS * FILE_MIB as u64;
+    assert!((read..=read * 13 / 10).contains(&downloaded), "{downloaded} MiB for {read} MiB");
 }

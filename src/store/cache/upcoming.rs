@@ -1,0 +1,126 @@
+//! The cached leaves that sequential readers have yet to read.
+//!
+//! Readers share half of the cache for their readahead, and eviction spares what they have put
+//! there. Otherwise many streams would evict each other's leaves, and download them again.
+
+use std::collections::{HashSet, VecDeque};
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use crate::store::local::LocalStore;
+use crate::types::Cid;
+
+/// One reader's leaves with their ranges in the file, in the order of the file.
+#[derive(Default)]
+pub(crate) struct UpcomingLeaves(Mutex<VecDeque<(Range<u64>, Cid)>>);
+
+impl UpcomingLeaves {
+    /// Adds a leaf. One that does not lie behind the others begins a new sequence.
+    pub fn push(&self, range: Range<u64>, leaf: Cid) {
+        let mut leaves = self.0.lock();
+        if leaves.back().is_some_and(|(last, _)| range.start < last.start) {
+            leaves.clear();
+        }
+        if leaves.back().is_none_or(|(last, _)| range.start > last.start) {
+            leaves.push_back((range, leaf));
+        }
+    }
+
+    /// Forgets the leaves that end before `offset`.
+    pub fn advance_to(&self, offset: u64) {
+        let mut leaves = self.0.lock();
+        let passed = leaves.partition_point(|(range, _)| range.end <= offset);
+        leaves.drain(..passed);
+    }
+}
+
+/// The readers of one cache. A reader leaves by dropping its list.
+#[derive(Default)]
+pub(crate) struct Readers(Mutex<Vec<Weak<UpcomingLeaves>>>);
+
+impl Readers {
+    fn with_leaves(&self) -> Vec<Arc<UpcomingLeaves>> {
+        let all = self.0.lock();
+        all.iter().filter_map(Weak::upgrade).filter(|reader| !reader.0.lock().is_empty()).collect()
+    }
+}
+
+impl LocalStore {
+    /// Returns the list for a new sequential reader, or `None` if the store never evicts.
+    pub(crate) fn register_reader(&self) -> Option<Arc<UpcomingLeaves>> {
+        let mut all = self.budget.as_ref()?.readers.0.lock();
+        all.retain(|reader| reader.strong_count() > 0);
+
+        let reader = Arc::default();
+        all.push(Arc::downgrade(&reader));
+        Some(reader)
+    }
+
+    /// Returns how many bytes each reader may have ahead of it, or `None` if there is no limit.
+    pub(crate) fn readahead_share(&self) -> Option<u64> {
+        let budget = self.budget.as_ref()?;
+        Some(budget.bytes() / 2 / budget.readers.with_leaves().len().max(1) as u64)
+    }
+
+    /// Returns the leaves that eviction should spare. They take at most half of the cache, and each
+    /// reader's next leaf comes before any reader's second.
+    pub(crate) fn upcoming_leaves(&self) -> HashSet<Cid> {
+        let Some(budget) = &self.budget else { return HashSet::new() };
+        let mut ranked = Vec::new();
+        for reader in budget.readers.with_leaves() {
+            let leaves = reader.0.lock();
+            let sized = leaves.iter().map(|(range, leaf)| (range.end - range.start, *leaf));
+            ranked.extend(sized.enumerate());
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+
+        let mut room = budget.bytes() / 2;
+        let fitting = ranked.into_iter().map_while(|(_, (bytes, leaf))| {
+            room = room.checked_sub(bytes)?;
+            Some(leaf)
+        });
+        fitting.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::index::MemoryIndex;
+    use crate::store::options::StoreOptions;
+    use crate::types::cid;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn readers_share_half_of_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { budget: Some(8 * MIB), ..StoreOptions::default() };
+        let store =
+            LocalStore::open(dir.path(), Arc::new(MemoryIndex::default()), options).unwrap();
+        let leaf = |reader: u8, number: u8| cid::of_raw(&[reader, number]);
+        let [first, second] = [0, 1].map(|reader| {
+            let list = store.register_reader().unwrap();
+            for number in 0..4 {
+                let start = u64::from(number) * MIB;
+                list.push(start..start + MIB, leaf(reader, number));
+            }
+            list
+        });
+        assert_eq!(store.readahead_share(), Some(2 * MIB));
+        assert_eq!(
+            store.upcoming_leaves(),
+            [leaf(0, 0), leaf(0, 1), leaf(1, 0), leaf(1, 1)].into()
+        );
+
+        drop(first);
+        second.advance_to(3 * MIB - 1);
+        assert_eq!(store.readahead_share(), Some(4 * MIB));
+        assert_eq!(store.upcoming_leaves(), [leaf(1, 2), leaf(1, 3)].into());
+
+        second.push(0..MIB, leaf(1, 0));
+        assert_eq!(store.upcoming_leaves(), [leaf(1, 0)].into());
+    }
+}
