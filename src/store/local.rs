@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::cache::budget::Budget;
+use super::cache::downloads::Downloads;
 use super::cache::read_cache::{ReadCache, Trust};
 use super::disk::{Disk, DiskFile};
 use super::error::{Result, StoreError};
@@ -84,6 +85,8 @@ pub struct LocalStore {
     pub(super) retired: Arc<RetiredFiles>,
     pub(super) used: UsedBytes,
     pub(super) budget: Option<Budget>,
+    /// Present in a cache.
+    pub(super) downloads: Option<Downloads>,
     /// Bytes that may be written before free space is queried again.
     space_credit: AtomicU64,
 }
@@ -160,6 +163,7 @@ impl LocalStore {
             sealing: Mutex::default(),
             retired: Arc::default(),
             used: UsedBytes::default(),
+            downloads: budget.is_some().then(|| Downloads::load(dir)),
             budget,
             space_credit: AtomicU64::new(0),
         })

@@ -3,7 +3,8 @@
 //! A pass proceeds as follows:
 //!
 //! 1. Select the least recently used pins among those recently verified on enough distinct,
-//!    readable backends. Kept files (`kept`) are never selected.
+//!    readable backends. A pin whose blocks were all downloaded needs the replicas, but no recent
+//!    verification. Kept files (`kept`) are never selected.
 //! 2. Mark every block reachable from the other pins, so that shared blocks stay.
 //! 3. Confirm the replicas with their backends and recheck the records in one transaction, as for a
 //!    release. Pins that fail this check are marked too.
@@ -135,6 +136,8 @@ struct Survey {
     clean: Vec<Cid>,
     /// Pins that need only verification to become evictable, oldest first.
     unproven: Vec<Cid>,
+    /// The pins of `clean` that lack a recent verification, and whose root was downloaded.
+    downloaded: HashSet<Cid>,
 }
 
 /// The pins and blocks selected for eviction.
@@ -145,6 +148,8 @@ struct Selection {
     bytes: u64,
     /// Whether the last pin is evicted only partially.
     partly: bool,
+    /// Pins that turned out to need a verification, because some of their blocks were written here.
+    unproven: Vec<Cid>,
 }
 
 /// The locally stored blocks of one pin.
@@ -362,14 +367,14 @@ impl Evictor {
         // A user's request and a writer that is short of disk come before any readahead.
         let is_urgent = only.is_some() || self.store.has_waiting_writer();
         let spared = if is_urgent { HashSet::new() } else { self.store.upcoming_leaves() };
-        let mut chosen = self.choose(&survey.clean, &spared, wanted)?;
+        let mut chosen = self.choose(&survey, &spared, wanted)?;
         let mut report = CollectReport::default();
         // A follower has no data of its own, and no other collector for the blocks of deleted files.
         let is_following = self.shared.registry.is_following();
         if !chosen.victims.is_empty() || is_following {
             let mut mark = self.mark(|root, _| !chosen.roots.contains(root))?;
             if !is_following {
-                let allowed = self.decide(&chosen.roots)?;
+                let allowed = self.decide(&chosen.roots, &survey.downloaded)?;
                 failpoint::reach("replication.evict.decided");
                 for refused in chosen.roots.difference(&allowed) {
                     self.mark_content(&mut mark, refused, true)?;
@@ -385,7 +390,7 @@ impl Evictor {
         *self.whole.lock() = chosen.partly && report.bytes_removed < chosen.bytes / 2;
         let left = wanted.saturating_sub(report.bytes_freed);
         if left > 0 {
-            self.ask_for_proofs(&survey.unproven, left)?;
+            self.ask_for_proofs(&[chosen.unproven, survey.unproven].concat(), left)?;
         }
         let gone = report.blocks_removed > 0 || report.segments_removed > 0;
         let evicted = Evicted {
@@ -417,6 +422,7 @@ impl Evictor {
             only.is_some_and(|only| !only.contains(root))
                 || kept.as_ref().is_some_and(|kept| kept.contains(root))
         };
+        let mut downloaded = HashSet::new();
         let mut outcome = Ok(());
         self.shared.namespace.each_content(&mut |root, record| {
             if record.refs == 0 || inline_block(root).is_some() || is_spared(root) {
@@ -433,8 +439,17 @@ impl Evictor {
             let policy = machine.policy_of(record);
             let aged = LruEntry { last_used_us, root: *root };
             let bytes = record.stored_bytes();
-            let dirty = (Content { root, record, policy: &policy }).dirty(&moment);
-            match dirty.filter(|_| !self.shared.registry.is_following()) {
+            let content = Content { root, record, policy: &policy };
+            let mut dirty = content.dirty(&moment).filter(|_| !self.shared.registry.is_following());
+            if dirty == Some(Dirty::Proof)
+                && self.is_download(root)
+                && content.may_drop_downloads(&content.readable_holders(&moment), &moment)
+            {
+                downloaded.insert(*root);
+                dirty = None;
+            }
+
+            match dirty {
                 None => {
                     state.evictable_bytes += bytes;
                     if !busy.contains(root) {
@@ -454,18 +469,35 @@ impl Evictor {
             ControlFlow::Continue(())
         })?;
         outcome?;
-        Ok(Survey { state, clean: clean.sorted(), unproven: unproven.sorted() })
+
+        let clean = clean.sorted();
+        let downloaded = clean.iter().copied().filter(|root| downloaded.contains(root)).collect();
+        Ok(Survey { state, clean, unproven: unproven.sorted(), downloaded })
+    }
+
+    /// An index that cannot be read fails the pass elsewhere.
+    fn is_download(&self, block: &Cid) -> bool {
+        let location = self.store.locate(block).unwrap_or_default();
+        location.is_some_and(|location| self.store.is_download(block, &location))
     }
 
     /// Selects about `wanted` bytes, starting with the oldest pin.
-    fn choose(&self, clean: &[Cid], spared: &HashSet<Cid>, wanted: u64) -> Result<Selection> {
+    fn choose(&self, survey: &Survey, spared: &HashSet<Cid>, wanted: u64) -> Result<Selection> {
         let mut chosen = Selection::default();
         let whole = *self.whole.lock();
-        for root in clean {
+        for root in &survey.clean {
             if chosen.bytes >= wanted || chosen.victims.len() >= BLOCKS_MAX {
                 break;
             }
             let mut held = self.held(root)?;
+            let is_download = |(place, id): &(Location, Cid)| self.store.is_download(id, place);
+            if survey.downloaded.contains(root)
+                && !held.leaves.iter().chain(&held.nodes).all(is_download)
+            {
+                chosen.unproven.push(*root);
+                continue;
+            }
+
             held.spare(spared);
             if held.leaves.is_empty() && held.nodes.is_empty() {
                 continue;
@@ -571,15 +603,20 @@ impl Evictor {
 
     /// Returns the roots that are safe to evict. Confirms their replicas with the backends, then
     /// rechecks their records in one transaction.
-    fn decide(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>> {
+    fn decide(&self, roots: &HashSet<Cid>, downloaded: &HashSet<Cid>) -> Result<HashSet<Cid>> {
         let shared = &self.shared;
         let places = shared.machine.places();
         let moment = shared.machine.moment(&places);
         let witnesses = |root: &Cid, record: &ContentRecord| {
             let policy = shared.machine.policy_of(record);
-            (Content { root, record, policy: &policy }).witnesses(&moment)
+            let content = Content { root, record, policy: &policy };
+            if downloaded.contains(root) {
+                content.readable_holders(&moment)
+            } else {
+                content.witnesses(&moment)
+            }
         };
-        Ok(shared.machine.may_evict(&self.confirm(roots, witnesses)?)?)
+        Ok(shared.machine.may_evict(&self.confirm(roots, witnesses)?, downloaded)?)
     }
 
     /// Asks the `holders` of each content, and returns those that confirm their replica.

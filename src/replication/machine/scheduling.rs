@@ -199,10 +199,12 @@ impl Machine {
     }
 
     /// Returns the contents that the current records allow to be evicted. `confirmed` maps each
-    /// content to the backends that just confirmed its replicas.
+    /// content to the backends that just confirmed its replicas. Of those in `downloaded`, the cache has
+    /// only blocks that came from backends.
     pub(crate) fn may_evict(
         &self,
         confirmed: &HashMap<Cid, Vec<BackendId>>,
+        downloaded: &HashSet<Cid>,
     ) -> Result<HashSet<Cid>, MetadataError> {
         let roots: Vec<Cid> = confirmed.keys().copied().collect();
         let places = self.places();
@@ -213,7 +215,12 @@ impl Machine {
             let policy = self.policy_of(record);
             let content = Content { root, record, policy: &policy };
             let by = confirmed.get(root).map_or(&[][..], Vec::as_slice);
-            if record.refs > 0 && content.may_evict(Some(by), &moment) {
+            let is_allowed = if downloaded.contains(root) {
+                content.may_drop_downloads(by, &moment)
+            } else {
+                content.may_evict(Some(by), &moment)
+            };
+            if record.refs > 0 && is_allowed {
                 may.insert(*root);
             } else {
                 may.remove(root);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::harness::{World, blocks, bytes, eventually, policy};
 use crate::backends::{Backend, ErrorKind, MemoryBackend, Operation};
-use crate::metadata::{CopyRecord, CopyState, PinState, VerifyMethod};
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMethod};
 use crate::replication::machine::{Job, Outcome};
 use crate::replication::{Evictor, WriteResult};
 use crate::store::IndexChange;
@@ -191,6 +191,67 @@ fn stale_verifications_are_renewed_immediately() {
     });
     let old = |root: &&Cid| world.record(root).copies.iter().any(|copy| copy.at == long_ago);
     assert!(roots.iter().filter(old).count() > 0, "only necessary replicas are reverified");
+}
+
+/// Returns a cache that has downloaded contents that were verified long ago.
+fn cache_of_old_downloads() -> (World, Vec<Arc<MemoryBackend>>, Vec<Cid>) {
+    let (mut world, places) = World::with_cache(8 * MIB, &["a", "b"]);
+    let roots = commit_many(&mut world, 16, "min=2,target=2");
+    until_proven(&world, &roots, &["a", "b"]);
+    eventually("the cache is empty", || {
+        evictor(&world).evict(&roots.iter().copied().collect()).unwrap();
+        !roots.iter().any(|root| is_here(&world, root))
+    });
+    roots.iter().for_each(|root| drop(whole(&world, root)));
+    eventually("the downloads are stored", || {
+        roots.iter().all(|root| evictor(&world).has_all_data(root).unwrap())
+    });
+
+    let long_ago = Timestamp { seconds: world.clock.now().seconds - 100_000, nanoseconds: 0 };
+    let age = &mut |_: &_, record: &mut ContentRecord, _: &mut _| {
+        record.copies.iter_mut().for_each(|copy| copy.at = long_ago);
+    };
+    world.namespace.update_contents(&roots, age).unwrap();
+    (world, places, roots)
+}
+
+#[test]
+fn downloads_are_dropped_without_downloading_them_again() {
+    let (world, places, roots) = cache_of_old_downloads();
+    let gets = || places.iter().map(|place| place.calls(Operation::Get)).sum::<u64>();
+    let before = gets();
+
+    evictor(&world).evict(&roots.iter().copied().collect()).unwrap();
+    assert!(!roots.iter().any(|root| is_here(&world, root)));
+    assert_eq!(gets(), before);
+}
+
+#[test]
+fn download_stays_if_a_backend_has_lost_its_copy() {
+    let (world, places, roots) = cache_of_old_downloads();
+    let bridge = crate::runtime::Bridge::start(1).unwrap();
+    let deleted = bridge.wait_unless_stalled(Duration::from_mins(1), places[1].delete(&roots[0]));
+    deleted.unwrap().unwrap();
+
+    evictor(&world).evict(&roots[..2].iter().copied().collect()).unwrap();
+    assert!(is_here(&world, &roots[0]) && !is_here(&world, &roots[1]));
+}
+
+#[test]
+fn block_that_was_written_among_downloads_needs_a_verification() {
+    let (world, _places, roots) = cache_of_old_downloads();
+    let leaf = *blocks(&world, &roots[0]).iter().find(|id| **id != roots[0]).unwrap();
+    let data = world.store.get(&leaf).unwrap().unwrap();
+    world.store.sync_kept().unwrap();
+    world.store.apply(&[IndexChange::Remove(leaf)]).unwrap();
+    // The downloads fill some packs, so this goes into another one than before.
+    world.store.sync(world.store.append(&[Block { cid: leaf, data }]).unwrap()).unwrap();
+
+    assert_eq!(evictor(&world).evict(&[roots[0]].into()).unwrap(), 0);
+    eventually("it is verified and evicted", || {
+        evictor(&world).evict(&[roots[0]].into()).unwrap();
+        !is_here(&world, &leaf)
+    });
 }
 
 #[test]

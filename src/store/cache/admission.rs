@@ -78,6 +78,7 @@ impl LocalStore {
             self.put(&recent, &[block], false)?
         };
         drop(reservation);
+        self.note_download(&block.cid)?;
         if budget.add_unsynced(len) {
             self.sync(ticket)?;
         }

@@ -3,5 +3,6 @@
 
 pub(super) mod admission;
 pub(super) mod budget;
+pub(super) mod downloads;
 pub(super) mod read_cache;
 pub(super) mod upcoming;

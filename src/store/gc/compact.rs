@@ -134,6 +134,7 @@ fn relocate(
 ) -> Result<u64> {
     let mut moved = 0;
     let mut batch: Vec<Block> = Vec::new();
+    let mut downloaded: Vec<Cid> = Vec::new();
     let mut bytes = 0;
     for (at, (cid, location)) in locations.iter().enumerate() {
         if live(cid) && store.index.get(cid)? == Some(*location) {
@@ -143,6 +144,7 @@ fn relocate(
                 Ok(data) => {
                     bytes += data.len();
                     batch.push(Block { cid: *cid, data });
+                    downloaded.extend(store.is_download(cid, location).then_some(*cid));
                 }
                 Err(error) => tracing::warn!(%error, "cannot read a block; compaction skips it"),
             }
@@ -156,6 +158,7 @@ fn relocate(
             };
             store.sync(ticket)?;
             failpoint::reach("store.compact.moved");
+            downloaded.drain(..).try_for_each(|cid| store.note_download(&cid))?;
             moved += bytes as u64;
             batch.clear();
             bytes = 0;

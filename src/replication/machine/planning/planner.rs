@@ -18,6 +18,7 @@ use crate::replication::machine::time::{apart, since};
 use crate::replication::policy::{Level, Policy, TierClock, TierRule};
 use crate::types::{BackendId, Cid, Timestamp};
 
+mod downloads;
 mod extra;
 
 /// The planner's view of one content.
