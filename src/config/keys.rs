@@ -115,7 +115,7 @@ pub(super) const KEYS: &[Key] = &[
         "memory_bytes",
         Size,
         "Memory budget of the daemon, at least 128MiB. Dirty data and the caches in `[store]` \
-         count against it.",
+         count against it. The default is lowered to three quarters of a control group's limit.",
     ),
     Key::new(
         "mount",

@@ -22,6 +22,9 @@
 //! The program does not shrink with the budget. Below the default budget, it takes what its share
 //! lacks from the parts that fall back to disk: dirty data, the memtables and the caches.
 
+use std::fs;
+use std::path::Path;
+
 use super::sections::Config;
 use crate::types::ByteSize;
 
@@ -77,7 +80,47 @@ fn part(set: ByteSize, default: ByteSize, share: u64) -> u64 {
     if set.0 > default.0 { set.0 } else { set.0.min(share) }
 }
 
+/// Returns the lowest memory limit of the control groups in `membership`, the text of
+/// `/proc/self/cgroup`, and of the groups above them.
+fn cgroup_limit(membership: &str, mounted_at: &Path) -> Option<u64> {
+    let mut limits = Vec::new();
+    for line in membership.lines() {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let Some((controllers, group)) = fields.next().zip(fields.next()) else { continue };
+        let (top, files): (_, &[&str]) = match controllers {
+            "" => (mounted_at.to_owned(), &["memory.max", "memory.high"]),
+            "memory" => (mounted_at.join("memory"), &["memory.limit_in_bytes"]),
+            _ => continue,
+        };
+
+        // A container may see its own group at the top, under another name.
+        for level in Path::new(group.trim_start_matches('/')).ancestors() {
+            let read = |file| fs::read_to_string(top.join(level).join(file)).ok();
+            limits.extend(files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
 impl MemoryPlan {
+    /// Like [`Self::of`], but lowers the default budget to fit this process's control group.
+    pub(crate) fn of_this_process(config: &Config) -> Result<Self, String> {
+        let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        Self::within(config, cgroup_limit(&membership, Path::new("/sys/fs/cgroup")))
+    }
+
+    fn within(config: &Config, limit: Option<u64>) -> Result<Self, String> {
+        let configured = Self::of(config)?;
+        let is_default = config.mount.memory_bytes == Config::default().mount.memory_bytes;
+        let Some(limit) = limit.filter(|_| is_default) else { return Ok(configured) };
+
+        // The group also pays for the kernel's inodes and for dirty pages.
+        let budget = (limit / 4 * 3).clamp(MIN_BUDGET, configured.budget);
+        let mut lowered = config.clone();
+        lowered.mount.memory_bytes = ByteSize(budget);
+        Self::of(&lowered).or(Ok(configured))
+    }
+
     /// Divides the configured budget into parts.
     ///
     /// # Errors
@@ -223,6 +266,37 @@ mod tests {
             let plan = plan(mib << 20, dirty).unwrap();
             assert_eq!((plan.program >> 20, plan.total()), (48, mib << 20));
         }
+    }
+
+    #[test]
+    fn default_budget_fits_the_control_group() {
+        let mut config = Config::default();
+        let budget = |config: &Config, limit: u64| {
+            MemoryPlan::within(config, Some(limit << 20)).unwrap().budget >> 20
+        };
+        assert_eq!([100, 256, 512, 4096].map(|limit| budget(&config, limit)), [128, 192, 384, 512]);
+
+        config.mount.memory_bytes = ByteSize(400 << 20);
+        assert_eq!(budget(&config, 256), 400);
+    }
+
+    #[test]
+    fn lowest_limit_of_either_hierarchy_counts() {
+        let top = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("a/memory.max", "300\n"),
+            ("a/b/memory.max", "max\n"),
+            ("a/b/memory.high", "400\n"),
+            ("memory/memory.limit_in_bytes", "200\n"),
+        ] {
+            let path = top.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+
+        assert_eq!(cgroup_limit("0::/a/b\n", top.path()), Some(300));
+        assert_eq!(cgroup_limit("4:memory:/docker/1\n0::/a/b\n", top.path()), Some(200));
+        assert_eq!(cgroup_limit("3:cpu:/a\n0::/other\n", top.path()), None);
     }
 
     #[test]

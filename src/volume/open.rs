@@ -85,7 +85,7 @@ impl Volume {
         let identity = Identity::load(dir)?;
         let LockedDirectory { lock, bridge } = LockedDirectory::take(dir, start)?;
         let config = Settings::load(dir).map_err(usage)?;
-        let memory = MemoryPlan::of(&config).map_err(usage)?;
+        let memory = MemoryPlan::of_this_process(&config).map_err(usage)?;
         // Checked before the volume is taken from another owner.
         config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
         let profile: Profile = identity.profile.parse().map_err(failed)?;
