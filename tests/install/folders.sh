@@ -53,6 +53,7 @@ contents() {
 }
 
 fill() {
+    # shellcheck disable=SC2016 # The inner shell expands its arguments.
     as "$1" bash -ec 'mkdir -p "$1/holiday"; cp -r "$2" "$1/holiday/text"; ln -s holiday "$1/link"
         head -c 9000000 /dev/urandom >"$1/holiday/film"; chmod -R go= "$1"' - "$2" "$scratch/source/src/cli"
 }
