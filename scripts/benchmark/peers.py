@@ -19,7 +19,7 @@ GO = {
 }
 # Program: its package in conda-forge.
 CONDA = {"minio": "minio-server", "rclone": "rclone", "restic": "restic"}
-DEBIAN = {"age-keygen": "age", "etcd": "etcd-server", "gocryptfs": "gocryptfs"}
+DEBIAN = {"age-keygen": "age", "bindfs": "bindfs", "etcd": "etcd-server", "gocryptfs": "gocryptfs", "strace": "strace"}
 
 
 def program_of(peer):
