@@ -17,6 +17,7 @@
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -56,6 +57,9 @@ const VERIFICATIONS_MAX: usize = 256;
 const SMALL_CONTENT_BYTES: u64 = 4 << 20;
 /// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 512;
+
+/// For this long after a read, more leaves of its file may arrive.
+const READING_PERIOD: Duration = Duration::from_mins(1);
 
 /// A download that stores nothing new this many times in a row has no room.
 const WARM_ATTEMPTS: u32 = 3;
@@ -162,11 +166,12 @@ struct LocalBlocks {
 }
 
 impl LocalBlocks {
-    /// Leaves out these leaves, and with them the nodes, without which they could not be found.
-    fn spare(&mut self, spared: &HashSet<Cid>) {
+    /// Leaves out these leaves. The nodes stay too while there are or may be leaves, which could not be
+    /// found without them.
+    fn spare(&mut self, spared: &HashSet<Cid>, is_being_read: bool) {
         let count = self.leaves.len();
         self.leaves.retain(|(_, id)| !spared.contains(id));
-        if self.leaves.len() < count {
+        if is_being_read || self.leaves.len() < count {
             self.nodes.clear();
         }
     }
@@ -366,8 +371,8 @@ impl Evictor {
         let survey = self.survey(only)?;
         // A user's request and a writer that is short of disk come before any readahead.
         let is_urgent = only.is_some() || self.store.has_waiting_writer();
-        let spared = if is_urgent { HashSet::new() } else { self.store.upcoming_leaves() };
-        let mut chosen = self.choose(&survey, &spared, wanted)?;
+        let spared = (!is_urgent).then(|| self.store.upcoming_leaves());
+        let mut chosen = self.choose(&survey, spared.as_ref(), wanted)?;
         let mut report = CollectReport::default();
         // A follower has no data of its own, and no other collector for the blocks of deleted files.
         let is_following = self.shared.registry.is_following();
@@ -482,7 +487,12 @@ impl Evictor {
     }
 
     /// Selects about `wanted` bytes, starting with the oldest pin.
-    fn choose(&self, survey: &Survey, spared: &HashSet<Cid>, wanted: u64) -> Result<Selection> {
+    fn choose(
+        &self,
+        survey: &Survey,
+        spared: Option<&HashSet<Cid>>,
+        wanted: u64,
+    ) -> Result<Selection> {
         let mut chosen = Selection::default();
         let whole = *self.whole.lock();
         for root in &survey.clean {
@@ -498,7 +508,9 @@ impl Evictor {
                 continue;
             }
 
-            held.spare(spared);
+            if let Some(spared) = spared {
+                held.spare(spared, self.store.was_read_within(root, READING_PERIOD));
+            }
             if held.leaves.is_empty() && held.nodes.is_empty() {
                 continue;
             }

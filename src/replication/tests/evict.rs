@@ -11,6 +11,7 @@ use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMeth
 use crate::replication::machine::{Job, Outcome};
 use crate::replication::{Evictor, WriteResult};
 use crate::store::IndexChange;
+use crate::types::cid::RAW;
 use crate::types::{BackendId, Block, Cid, Ino, Name, Timestamp};
 
 const MIB: u64 = 1 << 20;
@@ -139,7 +140,7 @@ fn whole(world: &World, root: &Cid) -> Vec<u8> {
         &mut |_| Ok(true),
         &mut |id| Ok(world.replicator().fetch(id).unwrap()),
         &mut |id, block| {
-            if id.codec() == crate::types::cid::RAW {
+            if id.codec() == RAW {
                 data.extend_from_slice(block);
             }
             Ok(())
@@ -193,11 +194,20 @@ fn stale_verifications_are_renewed_immediately() {
     assert!(roots.iter().filter(old).count() > 0, "only necessary replicas are reverified");
 }
 
+/// Fills the open pack, from which nothing can be evicted.
+fn close_pack(world: &World, seed: u64) {
+    for number in 0..6 {
+        let filler = Block::raw(bytes(1000 + seed * 10 + number, SIZE).into());
+        world.store.sync(world.store.append(&[filler]).unwrap()).unwrap();
+    }
+}
+
 /// Returns a cache that has downloaded contents that were verified long ago.
 fn cache_of_old_downloads() -> (World, Vec<Arc<MemoryBackend>>, Vec<Cid>) {
     let (mut world, places) = World::with_cache(8 * MIB, &["a", "b"]);
     let roots = commit_many(&mut world, 16, "min=2,target=2");
     until_proven(&world, &roots, &["a", "b"]);
+    close_pack(&world, 0);
     eventually("the cache is empty", || {
         evictor(&world).evict(&roots.iter().copied().collect()).unwrap();
         !roots.iter().any(|root| is_here(&world, root))
@@ -206,6 +216,7 @@ fn cache_of_old_downloads() -> (World, Vec<Arc<MemoryBackend>>, Vec<Cid>) {
     eventually("the downloads are stored", || {
         roots.iter().all(|root| evictor(&world).has_all_data(root).unwrap())
     });
+    close_pack(&world, 1);
 
     let long_ago = Timestamp { seconds: world.clock.now().seconds - 100_000, nanoseconds: 0 };
     let age = &mut |_: &_, record: &mut ContentRecord, _: &mut _| {
@@ -244,8 +255,8 @@ fn block_that_was_written_among_downloads_needs_a_verification() {
     let data = world.store.get(&leaf).unwrap().unwrap();
     world.store.sync_kept().unwrap();
     world.store.apply(&[IndexChange::Remove(leaf)]).unwrap();
-    // The downloads fill some packs, so this goes into another one than before.
     world.store.sync(world.store.append(&[Block { cid: leaf, data }]).unwrap()).unwrap();
+    close_pack(&world, 2);
 
     assert_eq!(evictor(&world).evict(&[roots[0]].into()).unwrap(), 0);
     eventually("it is verified and evicted", || {
@@ -270,6 +281,29 @@ fn oversized_content_is_partly_evicted() {
     assert!(here > all.len() / 4, "{here} of {} blocks are cached", all.len());
     assert!(is_here(&world, &root), "interior nodes are evicted last");
     assert!(whole(&world, &root) == data);
+}
+
+#[test]
+fn reader_keeps_its_next_leaves_and_the_nodes_above_them() {
+    let (mut world, _places) = World::with_cache(4 * MIB, &["a"]);
+    let roots = commit_many(&mut world, 3, "min=1,target=1");
+    let leaf = *blocks(&world, &roots[0]).iter().find(|id| id.codec() == RAW).unwrap();
+    let reader = world.store.register_reader().unwrap();
+    reader.push(0..16 << 10, leaf);
+    world.store.note_read(&roots[1]);
+
+    // All of these are more recent.
+    let policy = policy("min=1,target=1");
+    let others: Vec<Cid> = (3..40).map(|seed| world.commit(&bytes(seed, SIZE), &policy)).collect();
+    until_proven(&world, &[roots.clone(), others].concat(), &["a"]);
+    let evictor = evictor(&world);
+    eventually("the oldest contents are evicted", || {
+        drain(&world, &evictor);
+        !is_here(&world, &roots[2]) && !evictor.has_data(&roots[1]).unwrap()
+    });
+
+    assert!(is_here(&world, &leaf) && is_here(&world, &roots[0]));
+    assert!(is_here(&world, &roots[1]), "a leaf that arrives now can be found, and evicted");
 }
 
 #[test]

@@ -13,7 +13,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::budget::{Budget, free_share};
+use super::budget::{Budget, free_share, now_us};
 use crate::store::error::{Result, StoreError};
 use crate::store::local::{LocalStore, PackTicket};
 use crate::store::used_bytes::Reservation;
@@ -177,6 +177,12 @@ impl LocalStore {
     pub fn note_read(&self, root: &Cid) {
         let Some(budget) = &self.budget else { return };
         budget.note_read(root);
+    }
+
+    /// Returns whether the content at `root` was read within `period`.
+    pub(crate) fn was_read_within(&self, root: &Cid, period: Duration) -> bool {
+        let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
+        read.is_some_and(|at| Duration::from_micros(now_us().saturating_sub(at)) < period)
     }
 
     /// Returns when the content at `root` was last used, in microseconds since the Unix epoch, or

@@ -209,7 +209,7 @@ fn key(root: &Cid) -> [u8; 16] {
     key
 }
 
-fn now_us() -> u64 {
+pub(super) fn now_us() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     u64::try_from(now.unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
 }

@@ -105,11 +105,20 @@ impl ContentReader {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<()> {
-        let read = self.read_local(root, listed, offset, buf);
+        let mut read = self.read_local(root, listed, offset, buf);
+        if read.is_err() && listed.is_some() && self.needs_nodes_for_downloads() {
+            read = self.read_local(root, None, offset, buf);
+        }
         if read.is_err() && DemandFetch::has_missing_blocks() {
             self.fetch.fetch_missing(&self.locations_of(&root.cid));
         }
         read
+    }
+
+    /// Eviction finds a leaf only through its nodes, which it may have dropped since the leaves were
+    /// listed. So a cache walks the DAG for each download, and fetches the nodes again.
+    fn needs_nodes_for_downloads(&self) -> bool {
+        self.store.budget().is_some()
     }
 
     fn read_local(
@@ -365,7 +374,7 @@ impl ContentReader {
             until = span.offset;
             ControlFlow::Break(())
         };
-        if let Some(leaves) = source.leaves {
+        if let Some(leaves) = source.leaves.filter(|_| !self.needs_nodes_for_downloads()) {
             let first = leaves.partition_point(|span| span.offset < batch.start);
             for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
                 if span(leaf).is_break() {
