@@ -306,6 +306,12 @@ fn overview_names_the_folder_and_waits_calmly_for_its_disk() {
         browser.run("return document.querySelectorAll('#state .bad, #pins .dot.bad').length"),
         0
     );
+    for viewport in VIEWPORTS {
+        browser.set_viewport(viewport);
+        browser.screenshot(&format!("waiting-{}", viewport.name));
+        let excess = browser.run("return document.documentElement.scrollWidth - innerWidth");
+        assert!(excess.as_i64().unwrap() <= 0, "{}: {excess} px too wide", viewport.name);
+    }
 
     let text = volume.cairn(&["status", "--check"]).fails(4, &[]).stdout;
     assert!(
