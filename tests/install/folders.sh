@@ -74,9 +74,19 @@ as newcomer cairn umount Documents
 inside systemctl restart login@newcomer
 wait_until as newcomer mountpoint -q Documents
 remember_files
+fill newcomer Work/shoot
+as newcomer cairn adopt Work/shoot --backend /mnt/disk-c/shoot --yes
 
-: the upgrade, and two more folders
+: the upgrade, and a rename above a mount of the old release
 inside dpkg -i "$scratch/cairn.deb"
+as newcomer mv Work Jobs
+contents newcomer Jobs/shoot >"$scratch/renamed"
+as newcomer cairn umount Jobs/shoot
+as newcomer cairn mount Jobs/shoot
+contents newcomer Jobs/shoot | diff "$scratch/renamed" -
+as newcomer cairn leave Jobs/shoot --yes
+
+: two more folders
 install -m 600 -o newcomer "$scratch/keys" /home/newcomer/keys
 type_in newcomer "$(block laptop 1)"
 type_in newcomer "cairn adopt Music --backend '/mnt/usb/music?id=usb&removable=1&encrypt=0' \

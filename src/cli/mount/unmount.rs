@@ -11,6 +11,7 @@ use crate::cli::client::{
 };
 use crate::cli::output::{Output, shown};
 use crate::protocol::operations::daemon::{Unmount, Unmounted};
+use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::request::{Message, decode};
 use crate::protocol::socket::send_within;
 use crate::runtime::{Shutdown, uses_below};
@@ -18,6 +19,7 @@ use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::printable;
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::volume::mountpoint::memory::remembered;
 
 /// How long an unmount waits for the daemon to exit.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
@@ -94,7 +96,12 @@ pub(crate) fn umount(
         send_within(&dir, &message, HUNG_DEADLINE, &mut |report| bar.show(&report), &mut |_| true);
     bar.clear();
     let outcome = if let Some(response) = response {
-        UnmountOutcome::Unmounted(decode(response?)?)
+        UnmountOutcome::Unmounted(match response {
+            Ok(response) => decode(response)?,
+            Err(refusal) => {
+                unmount_moved(&dir, mountpoint.as_deref(), &refusal, output).ok_or(refusal)?
+            }
+        })
     } else {
         // The daemon is dead: its mount, if any, only needs to be detached.
         let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &dir));
@@ -116,6 +123,29 @@ pub(crate) fn umount(
         output.note(note);
     }
     Ok(())
+}
+
+/// A daemon of release 95125673 unmounts by the path that it was given, which fails after a rename of
+/// a directory above it. Returns `None` if the refusal stands.
+fn unmount_moved(
+    dir: &Path,
+    mountpoint: Option<&Path>,
+    refusal: &Error,
+    output: &Output,
+) -> Option<Unmounted> {
+    let is_refused = refusal.code == ErrorCode::Busy && AdoptedFolder::of_volume(dir).is_none();
+    let mountpoint = mountpoint.filter(|path| is_refused && remembered(path).is_none())?;
+
+    let status = Target::of_volume(Some(dir.to_owned())).ok()?.call(&GetStatus {}, output).ok()?;
+    crate::fuse::unmount(mountpoint, false).ok()?;
+    Some(Unmounted {
+        mountpoint: Some(mountpoint.display().to_string()),
+        pending: status.queue.pending,
+        waiting_for: Vec::new(),
+        files: Vec::new(),
+        note: None,
+        checkpoint: None,
+    })
 }
 
 fn await_exit(dir: &Path) -> Result<()> {
