@@ -10,11 +10,15 @@
 //!
 //! Lock order: the budget's locks are taken last, after the gate and the pack state.
 
+use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::budget::{Budget, free_share, now_us};
+use super::upcoming::UpcomingLeaves;
 use crate::store::error::{Result, StoreError};
+use crate::store::index::Location;
 use crate::store::local::{LocalStore, PackTicket};
 use crate::store::used_bytes::Reservation;
 use crate::telemetry;
@@ -179,6 +183,38 @@ impl LocalStore {
         budget.note_read(root);
     }
 
+    /// Returns the list for a new sequential reader, or `None` if the store never evicts.
+    pub(crate) fn register_reader(&self) -> Option<Arc<UpcomingLeaves>> {
+        Some(self.budget.as_ref()?.readers.register())
+    }
+
+    /// Returns how many bytes each reader may have ahead of it, or `None` if there is no limit.
+    pub(crate) fn readahead_share(&self) -> Option<u64> {
+        self.budget.as_ref().map(|budget| budget.readers.share(budget.bytes()))
+    }
+
+    /// Returns the leaves that eviction should spare for sequential readers.
+    pub(crate) fn upcoming_leaves(&self) -> HashSet<Cid> {
+        let spared = |budget: &Budget| budget.readers.leaves_to_spare(budget.bytes());
+        self.budget.as_ref().map(spared).unwrap_or_default()
+    }
+
+    /// Records that the present copy of `block` came from a backend.
+    pub(in crate::store) fn note_download(&self, block: &Cid) -> Result<()> {
+        let Some(downloads) = &self.downloads else { return Ok(()) };
+        if let Some(location) = self.find(block)?
+            && let Err(error) = downloads.add(block, location.segment)
+        {
+            tracing::debug!(%error, "cannot record a download; it is forgotten at the next mount");
+        }
+        Ok(())
+    }
+
+    /// Returns whether the copy of `block` at `location` is known to have come from a backend.
+    pub(crate) fn is_download(&self, block: &Cid, location: &Location) -> bool {
+        self.downloads.as_ref().is_some_and(|all| all.contains(block, location.segment))
+    }
+
     /// Returns whether the content at `root` was read within `period`.
     pub(crate) fn was_read_within(&self, root: &Cid, period: Duration) -> bool {
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
@@ -199,9 +235,6 @@ impl LocalStore {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-    use std::sync::Arc;
-
     use bytes::Bytes;
 
     use super::*;

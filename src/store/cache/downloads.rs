@@ -15,9 +15,6 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use crate::runtime::if_exists;
-use crate::store::error::Result;
-use crate::store::index::Location;
-use crate::store::local::LocalStore;
 use crate::types::{Cid, SegmentId};
 
 const NEWER_FILE: &str = "downloaded";
@@ -68,12 +65,15 @@ impl Downloads {
         Self { directory: directory.to_owned(), generations }
     }
 
-    fn contains(&self, entry: &Entry) -> bool {
+    pub fn contains(&self, block: &Cid, pack: SegmentId) -> bool {
+        let entry = &entry(block, pack);
         let generations = self.generations.lock();
         generations.newer.contains(entry) || generations.older.contains(entry)
     }
 
-    fn add(&self, entry: Entry) -> io::Result<()> {
+    /// After a failure, the entry is forgotten at the next mount.
+    pub fn add(&self, block: &Cid, pack: SegmentId) -> io::Result<()> {
+        let entry = entry(block, pack);
         let path = self.directory.join(NEWER_FILE);
         let mut generations = self.generations.lock();
         if generations.newer.len() >= GENERATION_ENTRIES {
@@ -103,53 +103,39 @@ fn open_log(path: &Path) -> io::Result<File> {
     Ok(log)
 }
 
-impl LocalStore {
-    /// Records that the present copy of `block` came from a backend.
-    pub(in crate::store) fn note_download(&self, block: &Cid) -> Result<()> {
-        let Some(downloads) = &self.downloads else { return Ok(()) };
-        if let Some(location) = self.find(block)?
-            && let Err(error) = downloads.add(entry(block, location.segment))
-        {
-            tracing::debug!(%error, "cannot record a download; it is forgotten at the next mount");
-        }
-        Ok(())
-    }
-
-    /// Returns whether the copy of `block` at `location` is known to have come from a backend.
-    pub(crate) fn is_download(&self, block: &Cid, location: &Location) -> bool {
-        self.downloads.as_ref().is_some_and(|all| all.contains(&entry(block, location.segment)))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::types::cid;
 
-    fn numbered(number: usize) -> Entry {
-        entry(&cid::of_raw(b"block"), SegmentId(number as u64))
+    fn add(downloads: &Downloads, number: usize) {
+        downloads.add(&cid::of_raw(b"block"), SegmentId(number as u64)).unwrap();
+    }
+
+    fn has(downloads: &Downloads, number: usize) -> bool {
+        downloads.contains(&cid::of_raw(b"block"), SegmentId(number as u64))
     }
 
     #[test]
     fn entries_outlive_a_restart_and_a_torn_write() {
         let dir = tempfile::tempdir().unwrap();
-        Downloads::load(dir.path()).add(numbered(1)).unwrap();
+        add(&Downloads::load(dir.path()), 1);
         open_log(&dir.path().join(NEWER_FILE)).unwrap().write_all(b"torn").unwrap();
-        Downloads::load(dir.path()).add(numbered(2)).unwrap();
+        add(&Downloads::load(dir.path()), 2);
 
         let loaded = Downloads::load(dir.path());
-        assert_eq!([1, 2, 3].map(|number| loaded.contains(&numbered(number))), [true, true, false]);
+        assert_eq!([1, 2, 3].map(|number| has(&loaded, number)), [true, true, false]);
     }
 
     #[test]
     fn oldest_generation_is_forgotten() {
         let dir = tempfile::tempdir().unwrap();
         let downloads = Downloads::load(dir.path());
-        (0..=2 * GENERATION_ENTRIES).for_each(|number| downloads.add(numbered(number)).unwrap());
+        (0..=2 * GENERATION_ENTRIES).for_each(|number| add(&downloads, number));
 
         for kept in [downloads, Downloads::load(dir.path())] {
             let numbers = [GENERATION_ENTRIES - 1, GENERATION_ENTRIES, 2 * GENERATION_ENTRIES];
-            assert_eq!(numbers.map(|number| kept.contains(&numbered(number))), [false, true, true]);
+            assert_eq!(numbers.map(|number| has(&kept, number)), [false, true, true]);
         }
     }
 }

@@ -9,7 +9,6 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::store::local::LocalStore;
 use crate::types::Cid;
 
 /// One reader's leaves with their ranges in the file, in the order of the file.
@@ -45,38 +44,34 @@ impl Readers {
         let all = self.0.lock();
         all.iter().filter_map(Weak::upgrade).filter(|reader| !reader.0.lock().is_empty()).collect()
     }
-}
 
-impl LocalStore {
-    /// Returns the list for a new sequential reader, or `None` if the store never evicts.
-    pub(crate) fn register_reader(&self) -> Option<Arc<UpcomingLeaves>> {
-        let mut all = self.budget.as_ref()?.readers.0.lock();
+    /// Returns the list for a new reader.
+    pub fn register(&self) -> Arc<UpcomingLeaves> {
+        let mut all = self.0.lock();
         all.retain(|reader| reader.strong_count() > 0);
 
         let reader = Arc::default();
         all.push(Arc::downgrade(&reader));
-        Some(reader)
+        reader
     }
 
-    /// Returns how many bytes each reader may have ahead of it, or `None` if there is no limit.
-    pub(crate) fn readahead_share(&self) -> Option<u64> {
-        let budget = self.budget.as_ref()?;
-        Some(budget.bytes() / 2 / budget.readers.with_leaves().len().max(1) as u64)
+    /// Returns how many bytes each reader may have ahead of it.
+    pub fn share(&self, cache_bytes: u64) -> u64 {
+        cache_bytes / 2 / self.with_leaves().len().max(1) as u64
     }
 
     /// Returns the leaves that eviction should spare. They take at most half of the cache, and each
     /// reader's next leaf comes before any reader's second.
-    pub(crate) fn upcoming_leaves(&self) -> HashSet<Cid> {
-        let Some(budget) = &self.budget else { return HashSet::new() };
+    pub fn leaves_to_spare(&self, cache_bytes: u64) -> HashSet<Cid> {
         let mut ranked = Vec::new();
-        for reader in budget.readers.with_leaves() {
+        for reader in self.with_leaves() {
             let leaves = reader.0.lock();
             let sized = leaves.iter().map(|(range, leaf)| (range.end - range.start, *leaf));
             ranked.extend(sized.enumerate());
         }
         ranked.sort_by_key(|(rank, _)| *rank);
 
-        let mut room = budget.bytes() / 2;
+        let mut room = cache_bytes / 2;
         let fitting = ranked.into_iter().map_while(|(_, (bytes, leaf))| {
             room = room.checked_sub(bytes)?;
             Some(leaf)
@@ -88,39 +83,34 @@ impl LocalStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::index::MemoryIndex;
-    use crate::store::options::StoreOptions;
     use crate::types::cid;
 
     const MIB: u64 = 1 << 20;
 
     #[test]
     fn readers_share_half_of_the_cache() {
-        let dir = tempfile::tempdir().unwrap();
-        let options = StoreOptions { budget: Some(8 * MIB), ..StoreOptions::default() };
-        let store =
-            LocalStore::open(dir.path(), Arc::new(MemoryIndex::default()), options).unwrap();
+        let readers = Readers::default();
         let leaf = |reader: u8, number: u8| cid::of_raw(&[reader, number]);
         let [first, second] = [0, 1].map(|reader| {
-            let list = store.register_reader().unwrap();
+            let list = readers.register();
             for number in 0..4 {
                 let start = u64::from(number) * MIB;
                 list.push(start..start + MIB, leaf(reader, number));
             }
             list
         });
-        assert_eq!(store.readahead_share(), Some(2 * MIB));
+        assert_eq!(readers.share(8 * MIB), 2 * MIB);
         assert_eq!(
-            store.upcoming_leaves(),
+            readers.leaves_to_spare(8 * MIB),
             [leaf(0, 0), leaf(0, 1), leaf(1, 0), leaf(1, 1)].into()
         );
 
         drop(first);
         second.advance_to(3 * MIB - 1);
-        assert_eq!(store.readahead_share(), Some(4 * MIB));
-        assert_eq!(store.upcoming_leaves(), [leaf(1, 2), leaf(1, 3)].into());
+        assert_eq!(readers.share(8 * MIB), 4 * MIB);
+        assert_eq!(readers.leaves_to_spare(8 * MIB), [leaf(1, 2), leaf(1, 3)].into());
 
         second.push(0..MIB, leaf(1, 0));
-        assert_eq!(store.upcoming_leaves(), [leaf(1, 0)].into());
+        assert_eq!(readers.leaves_to_spare(8 * MIB), [leaf(1, 0)].into());
     }
 }
