@@ -358,7 +358,7 @@ fn prepare_volume(
     warn_of_plaintext(dir, backends)?;
     if !Identity::exists(dir) {
         let options = create_options(backends, "", "unixfs-v1-2025", local)?;
-        crate::cli::volume::recover::warn_of_existing(dir, backends, true)?;
+        crate::cli::volume::existing::warn_of_existing(dir, backends, true)?;
         ensure_keys(dir, backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", shown(dir)));

@@ -243,9 +243,9 @@ mod tests {
     fn stalled_work_shows_no_rate() {
         let start = Instant::now();
         let mut progress = Progress::new(false, |_| {});
-        progress.next_update = Some(start);
         let mut shown_at = |second, done| {
             let now = start + Duration::from_secs(second);
+            progress.next_update = Some(now);
             progress.update(&report("files", done, Some(100)), now).unwrap()
         };
 

@@ -5,6 +5,7 @@ pub(super) mod checkpoint;
 pub(super) mod cluster;
 mod confirm;
 pub(super) mod conflict;
+pub(super) mod existing;
 pub(super) mod fsck;
 pub(super) mod gc;
 mod new_machine;

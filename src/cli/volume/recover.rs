@@ -1,4 +1,4 @@
-//! `cairn recover`, and the warning before a new volume is created where one could be recovered.
+//! `cairn recover`.
 
 use std::path::{Path, PathBuf};
 
@@ -12,22 +12,22 @@ use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
-use crate::cli::output::{self, Output, is_interactive, line, print_repeats, print_stderr, shown};
+use crate::cli::output::{Output, line, print_repeats, print_stderr, shown};
 use crate::cli::restore_points::{restore_outcome, restored_lines};
 use crate::config::{LocalRole, RestorePointsConfig};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::replication::{LossList, NamedFiles, Unreadable, Unsent};
-use crate::types::error::{Error, ErrorCode, Result, damaged, failed};
+use crate::types::error::{Error, ErrorCode, Result, damaged};
 use crate::types::{
     BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
 };
 use crate::volume::RecoverOptions;
 use crate::volume::identity::Identity;
 use crate::volume::owner::own_new_volume;
+use crate::volume::recovery::Recovery;
 use crate::volume::recovery::held_folders::folders_below;
 use crate::volume::recovery::whole::{Wanted, WholeState};
-use crate::volume::recovery::{Recovery, existing_volumes};
 use crate::volume::startup::Intent;
 
 /// The output of `cairn recover`.
@@ -389,36 +389,6 @@ fn list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
         let all = LossList::path_in(dir);
         print_stderr(format_args!("  and {} more; all are in {}", grouped(more), shown(&all)));
     }
-}
-
-/// Warns if `backends` already hold a volume. With `ask`, a user at a terminal must confirm.
-pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<()> {
-    let existing = existing_volumes(backends)?;
-    for (url, volume) in &existing {
-        print_stderr(format_args!(
-            "cairn: WARNING: a backend already holds another volume, and a new one starts empty.\n  \
-             backend: {}\n  \
-             volume:  {volume}\n\
-             Garbage collection stops on a backend that two volumes share. If the volume's disk is \
-             not mounted, mount it. If it is lost, recover the volume into an empty directory:\n  \
-             {}",
-            printable(url),
-            Suggestion::cairn("recover --from")
-                .arg(url)
-                .words("--volume-id")
-                .arg(volume.id)
-                .on(dir)
-                .line(),
-        ));
-    }
-    if existing.is_empty()
-        || !ask
-        || !is_interactive()
-        || output::ask("Create a new, empty volume anyway?").map_err(failed)?
-    {
-        return Ok(());
-    }
-    Err(failed("no volume was created"))
 }
 
 #[derive(Debug, Args)]

@@ -119,7 +119,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
     let dir = own_new_volume(&volume_dir(request.volume.as_ref())?)?;
     if !Identity::exists(&dir) {
-        super::recover::warn_of_existing(&dir, &request.backends, false)?;
+        super::existing::warn_of_existing(&dir, &request.backends, false)?;
         crate::cli::key::plaintext::warn_of_plaintext(&dir, &request.backends)?;
         crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
     }

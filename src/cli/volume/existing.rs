@@ -1,0 +1,38 @@
+//! The warning before a new volume is created where one could be recovered.
+
+use std::path::Path;
+
+use crate::cli::output::{self, is_interactive, print_stderr};
+use crate::types::error::{Result, failed};
+use crate::types::{Suggestion, printable};
+use crate::volume::recovery::existing_volumes;
+
+/// Warns if `backends` already hold a volume. With `ask`, a user at a terminal must confirm.
+pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<()> {
+    let existing = existing_volumes(backends)?;
+    for (url, volume) in &existing {
+        print_stderr(format_args!(
+            "cairn: WARNING: a backend already holds another volume, and a new one starts empty.\n  \
+             backend: {}\n  \
+             volume:  {volume}\n\
+             Garbage collection stops on a backend that two volumes share. If the volume's disk is \
+             not mounted, mount it. If it is lost, recover the volume into an empty directory:\n  \
+             {}",
+            printable(url),
+            Suggestion::cairn("recover --from")
+                .arg(url)
+                .words("--volume-id")
+                .arg(volume.id)
+                .on(dir)
+                .line(),
+        ));
+    }
+    if existing.is_empty()
+        || !ask
+        || !is_interactive()
+        || output::ask("Create a new, empty volume anyway?").map_err(failed)?
+    {
+        return Ok(());
+    }
+    Err(failed("no volume was created"))
+}
