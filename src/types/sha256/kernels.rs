@@ -1,4 +1,4 @@
-//! SHA-256 (FIPS 180-4) over vectors of 1, 8 and 16 lanes.
+//! SHA-256 (FIPS 180-4) over vectors of 1, 4, 8 and 16 lanes.
 
 type Chunk = [u8; 64];
 
@@ -66,7 +66,9 @@ impl Kernel {
             "avx2" if is_x86_feature_detected!("avx2") => Some(Self(Instructions::Avx2)),
             #[cfg(target_arch = "x86_64")]
             "avx512"
-                if is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512bw") =>
+                if is_x86_feature_detected!("avx512f")
+                    && is_x86_feature_detected!("avx512bw")
+                    && is_x86_feature_detected!("avx512vl") =>
             {
                 Some(Self(Instructions::Avx512))
             }
@@ -84,7 +86,7 @@ impl Kernel {
         }
     }
 
-    /// Hashes from one to [`Self::lanes`] messages of equal length.
+    /// Hashes up to [`Self::lanes`] messages, in the time that the longest takes.
     #[cfg_attr(target_arch = "x86_64", expect(unsafe_code, reason = "run-time dispatch"))]
     pub fn digests(self, messages: &[&[u8]]) -> Vec<[u8; 32]> {
         match self.0 {
@@ -96,6 +98,11 @@ impl Kernel {
             }),
             // SAFETY: `named` has detected the instructions.
             #[cfg(target_arch = "x86_64")]
+            Instructions::Avx512 if messages.len() <= avx512_narrow::LANES => {
+                digests(messages, |state, lanes| unsafe { avx512_narrow::compress(state, lanes) })
+            }
+            // SAFETY: `named` has detected the instructions.
+            #[cfg(target_arch = "x86_64")]
             Instructions::Avx512 => digests(messages, |state, lanes| unsafe {
                 avx512::compress(state, lanes);
             }),
@@ -103,32 +110,80 @@ impl Kernel {
     }
 }
 
-/// Pads the messages and runs `compress` over them. Spare lanes repeat a message.
+/// The end of a message with its padding, which takes one or two chunks.
+struct Tail {
+    bytes: [u8; 128],
+    len: usize,
+}
+
+impl Tail {
+    fn of(message: &[u8]) -> Self {
+        let rest = message.as_chunks::<64>().1;
+        let len = (rest.len() + 9).next_multiple_of(64);
+        let mut bytes = [0; 128];
+        bytes[..rest.len()].copy_from_slice(rest);
+        bytes[rest.len()] = 0x80;
+        bytes[len - 8..len].copy_from_slice(&(message.len() as u64 * 8).to_be_bytes());
+        Self { bytes, len }
+    }
+}
+
+/// The chunks of a message that are still to be absorbed. `current` is empty only at the end.
+struct Lane<'m> {
+    current: &'m [Chunk],
+    next: &'m [Chunk],
+}
+
+impl<'m> Lane<'m> {
+    fn new(message: &'m [u8], tail: &'m Tail) -> Self {
+        let mut lane =
+            Self { current: message.as_chunks().0, next: tail.bytes[..tail.len].as_chunks().0 };
+        lane.advance(0);
+        lane
+    }
+
+    fn advance(&mut self, chunks: usize) {
+        self.current = &self.current[chunks..];
+        if self.current.is_empty() {
+            self.current = std::mem::take(&mut self.next);
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.current.is_empty()
+    }
+}
+
+/// Pads the messages and runs `compress` over them, each time until the next lane runs out. Lanes
+/// that have no message, or have finished theirs, repeat another.
 fn digests<const LANES: usize>(
     messages: &[&[u8]],
     compress: impl Fn(&mut [[u32; LANES]; 8], [&[Chunk]; LANES]),
 ) -> Vec<[u8; 32]> {
-    let len = messages[0].len();
-    assert!(messages.len() <= LANES && messages.iter().all(|message| message.len() == len));
-    let lanes: [(&[Chunk], &[u8]); LANES] =
-        std::array::from_fn(|lane| messages[lane % messages.len()].as_chunks());
+    assert!(messages.len() <= LANES);
+    let tails: Vec<Tail> = messages.iter().map(|message| Tail::of(message)).collect();
+    let mut lanes: Vec<Lane<'_>> =
+        messages.iter().zip(&tails).map(|(message, tail)| Lane::new(message, tail)).collect();
     let mut state = INITIAL_STATE.map(|word| [word; LANES]);
-    compress(&mut state, lanes.map(|(chunks, _)| chunks));
-    let padded_len = (len % 64 + 9).next_multiple_of(64);
-    let tails = lanes.map(|(_, rest)| {
-        let mut tail = [0; 128];
-        tail[..rest.len()].copy_from_slice(rest);
-        tail[rest.len()] = 0x80;
-        tail[padded_len - 8..padded_len].copy_from_slice(&(len as u64 * 8).to_be_bytes());
-        tail
-    });
-    compress(&mut state, tails.each_ref().map(|tail| tail[..padded_len].as_chunks().0));
-    let digest = |lane: usize| {
-        let mut digest = [0; 32];
-        digest.copy_from_slice(state.map(|words| words[lane].to_be_bytes()).as_flattened());
-        digest
-    };
-    (0..messages.len()).map(digest).collect()
+    let mut digests = vec![[0; 32]; messages.len()];
+
+    loop {
+        let running = lanes.iter().filter(|lane| !lane.is_done()).map(|lane| lane.current);
+        let Some(shortest) = running.min_by_key(|chunks| chunks.len()) else { return digests };
+        let input = |index: usize| match lanes.get(index) {
+            Some(lane) if !lane.is_done() => &lane.current[..shortest.len()],
+            _ => shortest,
+        };
+        compress(&mut state, std::array::from_fn(input));
+
+        for (index, lane) in lanes.iter_mut().enumerate().filter(|(_, lane)| !lane.is_done()) {
+            lane.advance(shortest.len());
+            if lane.is_done() {
+                let words = state.map(|words| words[index].to_be_bytes());
+                digests[index].copy_from_slice(words.as_flattened());
+            }
+        }
+    }
 }
 
 /// Defines `compress` from the vector operations of the enclosing module.
@@ -432,4 +487,84 @@ mod avx512 {
     }
 
     compression_function!(#[target_feature(enable = "avx512f,avx512bw")]);
+}
+
+/// AVX-512's instructions on vectors of 128 bits. The four leaves of a photo take 0.73 of the time
+/// that they take in the wide kernel (measured on Zen 5).
+#[cfg(target_arch = "x86_64")]
+#[allow(clippy::wildcard_imports, reason = "intrinsics")]
+mod avx512_narrow {
+    use std::arch::x86_64::*;
+    use std::arch::x86_64::{
+        _mm_add_epi32 as add, _mm_unpackhi_epi32 as unpack_high_32,
+        _mm_unpackhi_epi64 as unpack_high_64, _mm_unpacklo_epi32 as unpack_low_32,
+        _mm_unpacklo_epi64 as unpack_low_64,
+    };
+
+    use zerocopy::transmute;
+
+    pub const LANES: usize = 4;
+
+    macro_rules! rotate {
+        ($x:ident, $bits:literal) => {
+            _mm_ror_epi32::<$bits>($x)
+        };
+    }
+
+    macro_rules! shift {
+        ($x:ident, $bits:literal) => {
+            _mm_srli_epi32::<$bits>($x)
+        };
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx512f,avx512vl")]
+    fn splat(word: u32) -> __m128i {
+        _mm_set1_epi32(word.cast_signed())
+    }
+
+    fn from_words(words: &[u32; LANES]) -> __m128i {
+        transmute!(*words)
+    }
+
+    fn to_words(vector: __m128i) -> [u32; LANES] {
+        transmute!(vector)
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx512f,avx512vl")]
+    fn xor(x: __m128i, y: __m128i, z: __m128i) -> __m128i {
+        _mm_ternarylogic_epi32::<0x96>(x, y, z)
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx512f,avx512vl")]
+    fn choose(x: __m128i, y: __m128i, z: __m128i) -> __m128i {
+        _mm_ternarylogic_epi32::<0xca>(x, y, z)
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx512f,avx512vl")]
+    fn majority(x: __m128i, y: __m128i, z: __m128i) -> __m128i {
+        _mm_ternarylogic_epi32::<0xe8>(x, y, z)
+    }
+
+    /// Returns the 16 words of chunk `index`, each as a vector over the lanes.
+    #[inline]
+    #[target_feature(enable = "avx512f,avx512vl")]
+    fn load(lanes: &[&[super::Chunk]; LANES], index: usize) -> [__m128i; 16] {
+        let swap: __m128i = transmute!(super::BYTE_SWAP);
+        let mut words = [swap; 16];
+        for quarter in 0..4 {
+            let row = |lane: usize| {
+                let quarters: [__m128i; 4] = transmute!(lanes[lane][index]);
+                _mm_shuffle_epi8(quarters[quarter], swap)
+            };
+            let transposed = transpose_words!([row(0), row(1), row(2), row(3)]);
+            words[4 * quarter..][..4].copy_from_slice(&transposed);
+        }
+        words
+    }
+
+    compression_function!(#[target_feature(enable = "avx512f,avx512vl")]);
 }

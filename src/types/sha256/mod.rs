@@ -1,10 +1,11 @@
 //! SHA-256 of one message, or of a batch at once (decision 0053).
 //!
-//! A single hash cannot use vector instructions, because each round needs the one before. Messages
-//! of equal length can run in lockstep, one in each lane of a vector.
+//! A single hash cannot use vector instructions, because each round needs the one before. Several
+//! messages can run in lockstep, one in each lane of a vector.
 
 mod kernels;
 
+use std::cmp::Reverse;
 use std::sync::LazyLock;
 
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use super::error::{Result, usage};
 const VARIABLE: &str = "CAIRN_SHA256";
 /// Shorter messages do not repay the wait for a batch.
 const MIN_BATCHED_BYTES: usize = 64 << 10;
-/// With fewer messages, the idle lanes cost more than a kernel gains.
+/// With less work than this many of the longest message, the idle lanes cost more than a kernel gains.
 const MIN_MESSAGES: usize = 3;
 const MIN_MESSAGES_WITH_SHA: usize = 8;
 
@@ -84,19 +85,25 @@ impl Strategy {
             return messages.iter().map(|message| self.digest(message)).collect();
         };
         let mut order: Vec<usize> = (0..messages.len()).collect();
-        order.sort_by_key(|index| messages[*index].len());
-        let of_equal_length = order.chunk_by(|a, b| messages[*a].len() == messages[*b].len());
+        order.sort_by_key(|index| Reverse(messages[*index].len()));
+
+        // The longest message that is left leads a batch, unless the others are too short for that.
         let mut digests = vec![[0; 32]; messages.len()];
-        for indexes in of_equal_length.flat_map(|indexes| indexes.chunks(kernel.lanes())) {
-            let batch: Vec<&[u8]> = indexes.iter().map(|index| messages[*index]).collect();
-            let found = if batch.len() >= self.min_messages {
+        let mut left = order.as_slice();
+        while !left.is_empty() {
+            let batch: Vec<&[u8]> =
+                left.iter().take(kernel.lanes()).map(|index| messages[*index]).collect();
+            let bytes: usize = batch.iter().map(|message| message.len()).sum();
+            let found = if bytes / self.min_messages >= batch[0].len() {
                 kernel.digests(&batch)
             } else {
-                batch.iter().map(|message| self.digest(message)).collect()
+                vec![self.digest(batch[0])]
             };
-            for (index, digest) in indexes.iter().zip(found) {
-                digests[*index] = digest;
+
+            for (index, digest) in left.iter().zip(&found) {
+                digests[*index] = *digest;
             }
+            left = &left[found.len()..];
         }
         digests
     }
@@ -176,6 +183,21 @@ mod tests {
                 let messages: Vec<&[u8]> = (0..count).map(|n| &bytes[3 * n..][..len]).collect();
                 let expected: Vec<_> = messages.iter().map(|message| of_ring(message)).collect();
                 assert_eq!(kernel.digests(&messages), expected, "{kernel:?}, {len} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn lanes_of_unequal_length_match_ring() {
+        let bytes = random_bytes(400);
+        let mut random = fastrand::Rng::with_seed(2);
+        for kernel in kernels::NAMES.into_iter().filter_map(Kernel::named) {
+            for _ in 0..300 {
+                let count = random.usize(1..=kernel.lanes());
+                let messages: Vec<&[u8]> =
+                    (0..count).map(|n| &bytes[n..][..random.usize(..300)]).collect();
+                let expected: Vec<_> = messages.iter().map(|message| of_ring(message)).collect();
+                assert_eq!(kernel.digests(&messages), expected, "{kernel:?}");
             }
         }
     }
