@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use super::error::Result;
-use crate::types::{Checksum, Cid, SegmentId};
+use crate::types::{Checksum, Cid, RangeChecksums, SegmentId};
 
 /// The position of a block in a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +73,28 @@ pub trait BlockIndex: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Index`].
     fn checksum(&self, _cid: &Cid) -> Result<Option<Checksum>> {
+        Ok(None)
+    }
+
+    /// Like [`BlockIndex::apply_with_checksums`], with a checksum for each range of a block. An index
+    /// need not keep those: a partial read then checks the whole block.
+    ///
+    /// # Errors
+    /// [`StoreError::Index`].
+    fn apply_with_range_checksums(
+        &self,
+        changes: &[IndexChange],
+        checksums: &HashMap<Cid, RangeChecksums>,
+    ) -> Result<()> {
+        let whole = checksums.iter().map(|(cid, ranges)| (*cid, ranges.whole())).collect();
+        self.apply_with_checksums(changes, &whole)
+    }
+
+    /// Returns the checksums of the ranges of `cid`, if they were kept with its entry.
+    ///
+    /// # Errors
+    /// [`StoreError::Index`].
+    fn range_checksums(&self, _cid: &Cid) -> Result<Option<RangeChecksums>> {
         Ok(None)
     }
 

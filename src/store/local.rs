@@ -194,8 +194,8 @@ impl LocalStore {
         }
     }
 
-    /// Fills `buf` from `offset` within a block, verifying the whole block on first use. Returns
-    /// false if the block is not stored.
+    /// Fills `buf` from `offset` within a block. Verifies the ranges that are read if the block has
+    /// checksums for them, and otherwise all of it on first use. Returns false if it is not stored.
     ///
     /// # Errors
     /// Same as [`LocalStore::get`], and `Io` if the range exceeds the block.
@@ -208,7 +208,12 @@ impl LocalStore {
         let Some(location) = self.find_to_read(cid)? else { return Ok(false) };
         let inside =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
-        if inside && buf.len() == location.len as usize && !ReadCache::is_cacheable(buf.len()) {
+        let is_whole = inside && buf.len() == location.len as usize;
+        if inside && !is_whole && self.read_ranges(cid, location, offset as usize, buf)? {
+            return Ok(true);
+        }
+
+        if is_whole && !ReadCache::is_cacheable(buf.len()) {
             // Verify in the caller's buffer, which saves a copy on sequential reads.
             self.retry_if_moved(cid, location, |location| {
                 self.fill(cid, location, buf, Check::Fast)
@@ -503,7 +508,7 @@ impl LocalStore {
     }
 
     /// Runs `read`, retrying at the new location if a repair moved the block in the meantime.
-    fn retry_if_moved<T>(
+    pub(super) fn retry_if_moved<T>(
         &self,
         cid: &Cid,
         mut location: Location,

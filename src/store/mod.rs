@@ -6,8 +6,8 @@
 //! framing. Blocks are located through a [`BlockIndex`] that the volume supplies.
 //!
 //! A block enters the index only after its data is on stable storage, so the index never points to
-//! missing data after a crash. The unindexed tail of a pack is truncated on open. A block is
-//! verified on its first use after a restart, not on every read.
+//! missing data after a crash. The unindexed tail of a pack is truncated on open. A large block is
+//! verified by its checksums on every read, and one that lacks them on its first use after a restart.
 //!
 //! Higher layers map files to content, replicate it, and decide which blocks are garbage.
 
@@ -20,6 +20,7 @@ mod index;
 mod layout;
 mod local;
 mod options;
+mod range_read;
 mod recover;
 pub(crate) mod reindex;
 mod segments;

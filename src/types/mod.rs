@@ -27,7 +27,7 @@ mod wide_cid;
 pub use self::acl::Acl;
 pub(crate) use self::backoff::Backoff;
 pub use self::block::Block;
-pub use self::checksum::Checksum;
+pub use self::checksum::{Checksum, RangeChecksums};
 pub use self::cid::Cid;
 pub use self::ids::{BackendId, InvalidBackendId, SegmentId, VolumeId, WriterId};
 pub use self::inode::{AccessTimes, FileKind, Ino};

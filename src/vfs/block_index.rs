@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::metadata::{Engine, MetadataError, keys, transact};
 use crate::store::{BlockIndex, IndexChange, IndexMark, Location, StoreError};
-use crate::types::{Checksum, Cid, SegmentId};
+use crate::types::{Checksum, Cid, RangeChecksums, SegmentId};
 
 /// Maximum index changes per transaction.
 const PAGE: usize = 4096;
@@ -15,7 +15,7 @@ const LOCATION_BYTES: usize = 20;
 
 /// A block index over an engine. Keys: `B` cid, `P` segment; see `metadata::keys`.
 /// A location is 20 bytes: segment, offset (u64 BE), length (u32 BE). The checksum of a large
-/// block may follow (u64 BE).
+/// block may follow (u64 BE), and then those of its ranges; see [`RangeChecksums`].
 pub struct EngineIndex {
     /// The engine that stores the index rows.
     pub engine: Arc<dyn Engine>,
@@ -32,12 +32,11 @@ fn failed(error: impl std::fmt::Display) -> StoreError {
     StoreError::Index(error.to_string())
 }
 
-fn encode(location: &Location, checksum: Option<&Checksum>) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(LOCATION_BYTES + size_of::<Checksum>());
+fn encode(location: &Location) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(LOCATION_BYTES);
     bytes.extend_from_slice(&location.segment.0.to_be_bytes());
     bytes.extend_from_slice(&location.offset.to_be_bytes());
     bytes.extend_from_slice(&location.len.to_be_bytes());
-    bytes.extend(checksum.into_iter().flat_map(|checksum| checksum.0.to_be_bytes()));
     bytes
 }
 
@@ -50,6 +49,41 @@ fn decode(bytes: &[u8]) -> Result<Location, StoreError> {
         offset: u64::from_be_bytes(part(8..16)?.try_into().map_err(failed)?),
         len: u32::from_be_bytes(part(16..20)?.try_into().map_err(failed)?),
     })
+}
+
+impl EngineIndex {
+    /// Applies `changes`. `append_checksums` completes the row of a block.
+    fn write_rows(
+        &self,
+        changes: &[IndexChange],
+        append_checksums: impl Fn(&Cid, &mut Vec<u8>),
+    ) -> Result<(), StoreError> {
+        // A crash between two pages leaves a prefix applied, so some blocks have no row that refers
+        // to them.
+        for page in changes.chunks(PAGE) {
+            transact(self.engine.as_ref(), |tx| {
+                for change in page {
+                    match change {
+                        IndexChange::Put(cid, location) => {
+                            let mut row = encode(location);
+                            append_checksums(cid, &mut row);
+                            tx.put(&keys::of_cid(keys::BLOCK, cid), &row);
+                        }
+                        IndexChange::Remove(cid) => tx.delete(&keys::of_cid(keys::BLOCK, cid)),
+                        IndexChange::Mark(segment, 0) => {
+                            tx.delete(&keys::number(keys::PACK, segment.0));
+                        }
+                        IndexChange::Mark(segment, len) => {
+                            tx.put(&keys::number(keys::PACK, segment.0), &len.to_be_bytes());
+                        }
+                    }
+                }
+                Ok(())
+            })
+            .map_err(of_engine)?;
+        }
+        Ok(())
+    }
 }
 
 impl BlockIndex for EngineIndex {
@@ -73,30 +107,29 @@ impl BlockIndex for EngineIndex {
         changes: &[IndexChange],
         checksums: &HashMap<Cid, Checksum>,
     ) -> Result<(), StoreError> {
-        // A crash between two pages leaves a prefix applied, so some blocks have no row that refers
-        // to them.
-        for page in changes.chunks(PAGE) {
-            transact(self.engine.as_ref(), |tx| {
-                for change in page {
-                    match change {
-                        IndexChange::Put(cid, location) => {
-                            let row = encode(location, checksums.get(cid));
-                            tx.put(&keys::of_cid(keys::BLOCK, cid), &row);
-                        }
-                        IndexChange::Remove(cid) => tx.delete(&keys::of_cid(keys::BLOCK, cid)),
-                        IndexChange::Mark(segment, 0) => {
-                            tx.delete(&keys::number(keys::PACK, segment.0));
-                        }
-                        IndexChange::Mark(segment, len) => {
-                            tx.put(&keys::number(keys::PACK, segment.0), &len.to_be_bytes());
-                        }
-                    }
-                }
-                Ok(())
-            })
-            .map_err(of_engine)?;
-        }
-        Ok(())
+        self.write_rows(changes, |cid, row| {
+            row.extend(checksums.get(cid).into_iter().flat_map(|whole| whole.0.to_be_bytes()));
+        })
+    }
+
+    fn apply_with_range_checksums(
+        &self,
+        changes: &[IndexChange],
+        checksums: &HashMap<Cid, RangeChecksums>,
+    ) -> Result<(), StoreError> {
+        self.write_rows(changes, |cid, row| {
+            if let Some(ranges) = checksums.get(cid) {
+                ranges.encode(row);
+            }
+        })
+    }
+
+    fn range_checksums(&self, cid: &Cid) -> Result<Option<RangeChecksums>, StoreError> {
+        let Some(row) = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(failed)? else {
+            return Ok(None);
+        };
+        let location = decode(&row)?;
+        Ok(RangeChecksums::decode(&row[LOCATION_BYTES..], location.len as usize))
     }
 
     fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError> {

@@ -22,7 +22,7 @@ use crate::store::index::{BlockIndex, IndexChange, Location};
 use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
 use crate::telemetry;
-use crate::types::{Block, Checksum, Cid, SegmentId, cid};
+use crate::types::{Block, Checksum, Cid, RangeChecksums, SegmentId, cid};
 
 /// Preallocation step in bytes. Syncing preallocated space is faster (measured: 115 instead of 158
 /// microseconds).
@@ -81,7 +81,7 @@ struct State {
     /// Index changes for the next group commit, in append order.
     order: Vec<IndexChange>,
     /// The checksums of the large blocks in `order`.
-    checksums: HashMap<Cid, Checksum>,
+    checksums: HashMap<Cid, RangeChecksums>,
     /// Framing buffer, reused between appends. At most 2 MiB of it are used.
     frames: Vec<u8>,
     /// A group commit is in progress.
@@ -163,7 +163,8 @@ impl PackWriter {
             return Err(StoreError::TooLarge);
         }
         let large = blocks.iter().filter(|block| Checksum::is_kept_for(block.data.len()));
-        let checksums: Vec<_> = large.map(|block| (block.cid, Checksum::of(&block.data))).collect();
+        let checksums: Vec<_> =
+            large.map(|block| (block.cid, RangeChecksums::of(&block.data))).collect();
         let mut state = self.state.lock();
         if state.order.len() > PENDING_MAX {
             let ticket = state.appended;
@@ -337,7 +338,7 @@ impl PackWriter {
             self.disk.sync_dir(&packs).map_err(|e| self.poison(StoreError::io(&packs, e)))?;
             failpoint::reach("store.pack.named");
         }
-        self.index.apply_with_checksums(&group.changes, &group.checksums)?;
+        self.index.apply_with_range_checksums(&group.changes, &group.checksums)?;
         failpoint::reach("store.pack.indexed");
         Ok(())
     }
@@ -401,7 +402,7 @@ struct Group {
     open: Option<SegmentId>,
     unnamed: bool,
     changes: Vec<IndexChange>,
-    checksums: HashMap<Cid, Checksum>,
+    checksums: HashMap<Cid, RangeChecksums>,
     end: u64,
 }
 

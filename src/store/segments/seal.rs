@@ -15,14 +15,14 @@ use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
 use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
 use crate::telemetry;
-use crate::types::{Block, Checksum, Cid, SegmentId};
+use crate::types::{Block, Cid, RangeChecksums, SegmentId};
 
 /// Maximum concurrent syncs: enough to fill the disk's queue without starting a thread per file.
 const PARALLEL_SYNCS: usize = 4;
 
 /// A staged file and its new leaves.
 type Item<'a> = (&'a mut Staging, Vec<SealedLeaf>);
-type Checksums = HashMap<Cid, Checksum>;
+type Checksums = HashMap<Cid, RangeChecksums>;
 
 impl LocalStore {
     /// Turns staging files into flat segments: fdatasync, rename, directory sync, then index. The
@@ -222,7 +222,7 @@ impl LocalStore {
         if changes.is_empty() {
             return Ok(());
         }
-        self.index.apply_with_checksums(&changes, checksums)?;
+        self.index.apply_with_range_checksums(&changes, checksums)?;
         failpoint::reach("store.seal.indexed");
         for item in items {
             let (staging, leaves) = &**item;

@@ -117,7 +117,10 @@ impl Cuts {
             .leaves
             .iter()
             .map(|(at, link)| {
-                (*at, LeafHash { generation: staging.generation(*at), link: *link, checksum: None })
+                (
+                    *at,
+                    LeafHash { generation: staging.generation(*at), link: *link, checksums: None },
+                )
             })
             .collect();
         staging.confirm()?;
@@ -130,8 +133,9 @@ impl Cuts {
         {
             let known = state.hashes_mut().of(id);
             for (index, hash) in hashes {
-                let newest = known.entry(index).or_insert(hash);
-                *newest = if newest.generation < hash.generation { hash } else { *newest };
+                if known.get(&index).is_none_or(|newest| newest.generation < hash.generation) {
+                    known.insert(index, hash);
+                }
             }
         }
         let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };

@@ -4,6 +4,7 @@ use std::os::unix::fs::FileExt;
 
 use super::support::volume::TestVolume;
 use crate::content::Profile;
+use crate::metadata::{keys, transact};
 use crate::store::{LocalStore, StoreError};
 use crate::types::{Block, Cid, FileKind, Ino, Name, cid};
 use crate::vfs::OpenOptions;
@@ -57,6 +58,86 @@ fn whole_read_checks_a_block_that_was_read_before() {
         assert!(store.read(&id, 0, &mut [0; 10]).unwrap());
         damage(store, &id);
         assert!(matches!(store.get(&id), Err(StoreError::Corrupt { .. })));
+    }
+}
+
+#[test]
+fn small_read_checks_only_its_own_ranges() {
+    let mut world = volume();
+    let ids = large_blocks(&world);
+    world.reopen();
+    let store = &world.vfs().shared.store;
+    for id in ids {
+        let intact = store.reread(&id).unwrap().unwrap();
+        damage(store, &id);
+
+        // Within a range, across two, whole ranges, and the end of the block.
+        let len = intact.len();
+        for part in [70_000..74_096, 131_000..132_000, 65_536..196_608, len - 7..len] {
+            let mut read = vec![0; part.len()];
+            assert!(store.read(&id, part.start as u64, &mut read).unwrap());
+            assert!(read == intact[part]);
+        }
+
+        // Those reads vouch for no other range.
+        for part in [60_000..70_000, 0..65_536, 4096..8192] {
+            let read = store.read(&id, part.start, &mut vec![0; (part.end - part.start) as usize]);
+            assert!(matches!(read, Err(StoreError::Corrupt { .. })));
+        }
+    }
+}
+
+#[test]
+fn small_read_checks_a_range_that_was_read_before() {
+    let world = volume();
+    let store = &world.vfs().shared.store;
+    for id in large_blocks(&world) {
+        assert!(store.read(&id, 4096, &mut [0; 4096]).unwrap());
+        damage(store, &id);
+        assert!(matches!(store.read(&id, 4096, &mut [0; 4096]), Err(StoreError::Corrupt { .. })));
+    }
+}
+
+/// Replaces what follows the location in a block's row.
+fn edit_checksums(world: &TestVolume, id: &Cid, edit: impl Fn(&mut Vec<u8>)) {
+    let engine = world.vfs().shared.namespace.engine();
+    let key = keys::of_cid(keys::BLOCK, id);
+    let mut row = engine.get(&key).unwrap().unwrap();
+    let mut checksums = row.split_off(20);
+    edit(&mut checksums);
+    row.extend(checksums);
+    let put = transact(engine.as_ref(), |tx| {
+        tx.put(&key, &row);
+        Ok(())
+    });
+    put.unwrap();
+}
+
+#[test]
+fn block_without_range_checksums_is_checked_whole() {
+    let world = volume();
+    let store = &world.vfs().shared.store;
+    for id in large_blocks(&world) {
+        // The row of an earlier release.
+        edit_checksums(&world, &id, |checksums| checksums.truncate(8));
+        damage(store, &id);
+        let read = store.read(&id, 70_000, &mut [0; 10]);
+        assert!(matches!(read, Err(StoreError::Corrupt { .. })));
+    }
+}
+
+#[test]
+fn damaged_range_checksum_costs_no_data() {
+    let world = volume();
+    let store = &world.vfs().shared.store;
+    for id in large_blocks(&world) {
+        let intact = store.reread(&id).unwrap().unwrap();
+        edit_checksums(&world, &id, |checksums| checksums[8] ^= 1);
+        for part in [0..65_536, 100..200, 65_536..131_072] {
+            let mut read = vec![0; part.len()];
+            assert!(store.read(&id, part.start as u64, &mut read).unwrap());
+            assert!(read == intact[part]);
+        }
     }
 }
 

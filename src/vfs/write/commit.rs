@@ -31,7 +31,7 @@ use crate::runtime::{Step, failpoint};
 use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
 use crate::telemetry;
 use crate::types::macros::component;
-use crate::types::{Block, Checksum, Cid, Ino};
+use crate::types::{Block, Checksum, Cid, Ino, RangeChecksums};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::inodes::Inodes;
@@ -58,7 +58,7 @@ struct HashedFile {
     /// Leaves that stay in the staging file.
     sealed: Vec<SealedLeaf>,
     /// The checksums of the large ones among them.
-    checksums: Vec<(Cid, Checksum)>,
+    checksums: Vec<(Cid, RangeChecksums)>,
     /// The pack position that covers the blocks already appended.
     appended: PackTicket,
 }
@@ -341,8 +341,8 @@ impl Committer {
                 sealed.push((staging, result.sealed.clone()));
             }
         }
-        let checksums: HashMap<Cid, Checksum> =
-            hashed.values().flat_map(|result| result.checksums.iter().copied()).collect();
+        let checksums: HashMap<Cid, RangeChecksums> =
+            hashed.values().flat_map(|result| result.checksums.iter().cloned()).collect();
         self.store.seal_with_checksums(&mut sealed, &checksums)?;
         failpoint::reach("vfs.commit.sealed");
         self.store.sync(ticket)?;
@@ -488,11 +488,10 @@ impl Committer {
                     match block {
                         Some(data) => blocks.push(Block { cid: link.cid, data }),
                         None if in_file => {
+                            if Checksum::is_kept_for(link.size as usize) {
+                                checksums.extend(hash.checksums.clone().map(|of| (link.cid, of)));
+                            }
                             known.insert(index, hash);
-                            let is_kept = Checksum::is_kept_for(link.size as usize);
-                            checksums.extend(
-                                hash.checksum.filter(|_| is_kept).map(|sum| (link.cid, sum)),
-                            );
                             let offset = index * leaf_size;
                             let len = link.size as u32;
                             sealed.push(SealedLeaf { cid: link.cid, offset, len });

@@ -5,15 +5,15 @@ use std::ops::Range;
 
 use super::streaming_upload::StreamingUpload;
 use crate::content::Link;
-use crate::types::{Checksum, SegmentId};
+use crate::types::{RangeChecksums, SegmentId};
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct LeafHash {
     /// The generation of the leaf that was hashed.
     pub generation: u64,
     pub link: Link,
-    /// The checksum of the bytes that were hashed, if it was taken.
-    pub checksum: Option<Checksum>,
+    /// The checksums of the bytes that were hashed, if they were taken.
+    pub checksums: Option<RangeChecksums>,
 }
 
 /// Hashes of one staging's leaves.

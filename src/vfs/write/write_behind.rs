@@ -22,7 +22,7 @@ use crate::replication::{Level, Policy, Replicator, WaitOn};
 use crate::runtime::buffers::Buffer;
 use crate::store::{LeafReader, Staging};
 use crate::types::macros::component;
-use crate::types::{Checksum, SegmentId, sha256};
+use crate::types::{RangeChecksums, SegmentId, sha256};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
@@ -43,7 +43,7 @@ struct WrittenLeaf {
     staging: SegmentId,
     reader: LeafReader,
     bytes: Bytes,
-    checksum: Checksum,
+    checksums: RangeChecksums,
     /// The file's policy, if it makes a close or sync wait for backends.
     awaited: Option<Policy>,
 }
@@ -136,20 +136,20 @@ impl LeafHasher {
         // The commit reports read errors.
         let bytes = reader.read().ok()?;
         // The leaf is still in the processor's cache, which a whole batch does not fit.
-        let checksum = Checksum::of(&bytes);
+        let checksums = RangeChecksums::of(&bytes);
         Some(WrittenLeaf {
             node: Arc::clone(node),
             index,
             staging,
             reader,
             bytes,
-            checksum,
+            checksums,
             awaited,
         })
     }
 
     fn record_hash(&self, leaf: WrittenLeaf, link: Link) {
-        let WrittenLeaf { node, index, staging: id, reader, bytes, checksum, awaited } = leaf;
+        let WrittenLeaf { node, index, staging: id, reader, bytes, checksums, awaited } = leaf;
         let generation = reader.generation();
         let awaited = awaited.filter(|_| !self.zeros.covers(&link));
         let mut state = node.state.write();
@@ -157,7 +157,8 @@ impl LeafHasher {
             state.staging().is_some_and(|s| s.id() == id && s.generation(index) == generation);
         let mut uncacheable = Vec::new();
         if same {
-            let hash = LeafHash { generation, link, checksum: Some(checksum) };
+            let checksum = checksums.whole();
+            let hash = LeafHash { generation, link, checksums: Some(checksums) };
             let previous = state.hashes_mut().of(id).insert(index, hash);
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
@@ -210,7 +211,7 @@ impl LeafHasher {
         let mut unknown = Vec::new();
         for &index in dirty {
             match known.get(&index).filter(|hash| hash.generation == staging.generation(index)) {
-                Some(&hash) => all.push(HashedLeaf { index, hash, block: None }),
+                Some(hash) => all.push(HashedLeaf { index, hash: hash.clone(), block: None }),
                 None => unknown.push(index),
             }
         }
@@ -248,8 +249,8 @@ impl LeafHasher {
         let in_memory = staging.is_in_memory();
         let hashed =
             |((&index, buffer), (link, block)): ((&u64, Buffer), (Link, Option<Bytes>))| {
-                let checksum = (!in_memory).then(|| Checksum::of(&buffer));
-                let hash = LeafHash { generation: staging.generation(index), link, checksum };
+                let checksums = (!in_memory).then(|| RangeChecksums::of(&buffer));
+                let hash = LeafHash { generation: staging.generation(index), link, checksums };
                 // Keep an in-memory leaf for the pack, to avoid reading it twice.
                 HashedLeaf {
                     index,

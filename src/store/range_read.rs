@@ -1,0 +1,63 @@
+//! Reads a part of a large block, and verifies only the ranges that it lies in.
+
+use std::ops::Range;
+
+use super::error::Result;
+use super::index::Location;
+use super::local::LocalStore;
+use crate::runtime::buffers;
+use crate::types::{Checksum, Cid, RangeChecksums};
+
+impl LocalStore {
+    /// Fills `buf` from `offset` in a block. Returns false to leave that to the check of the whole
+    /// block: if it has no range checksums, or if they do not match.
+    ///
+    /// No range is trusted because of an earlier read. An edit would carry later damage into a new
+    /// leaf, whose hash would then confirm it.
+    pub(super) fn read_ranges(
+        &self,
+        cid: &Cid,
+        location: Location,
+        offset: usize,
+        buf: &mut [u8],
+    ) -> Result<bool> {
+        if buf.is_empty() || !Checksum::is_kept_for(location.len as usize) {
+            return Ok(false);
+        }
+        let wanted = offset..offset + buf.len();
+        self.retry_if_moved(cid, location, |location| self.fill_ranges(cid, location, &wanted, buf))
+    }
+
+    fn fill_ranges(
+        &self,
+        cid: &Cid,
+        location: &Location,
+        wanted: &Range<usize>,
+        buf: &mut [u8],
+    ) -> Result<bool> {
+        let len = location.len as usize;
+        if wanted.end > len || self.cache.is_corrupt(location) {
+            return Ok(false);
+        }
+        let Some(checksums) = self.index.range_checksums(cid)? else { return Ok(false) };
+
+        // A sequential reader asks for whole ranges, which are verified in its own buffer.
+        let widened = RangeChecksums::widen(wanted, len);
+        let start = widened.start as u64;
+        let is_intact = if widened == *wanted {
+            self.files.read(cid, location, start, buf)?;
+            checksums.verify(widened.start, buf)
+        } else {
+            let read = |ranges: &mut [u8]| self.files.read(cid, location, start, ranges);
+            let ranges = buffers::filled(widened.len(), read)?;
+            buf.copy_from_slice(&ranges[wanted.start - widened.start..][..wanted.len()]);
+            checksums.verify(widened.start, &ranges)
+        };
+
+        if !is_intact {
+            // An earlier check of this block no longer holds.
+            self.cache.forget(cid, Some(location));
+        }
+        Ok(is_intact)
+    }
+}
