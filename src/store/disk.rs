@@ -22,10 +22,10 @@ use rustix::io::Errno;
 use super::staging::page_map::PAGE;
 use crate::runtime::{Room, Writeback};
 
-/// How a file is opened.
 /// The extended attribute that holds [`DiskFile::tag`].
 const TAG: &str = "user.cairn.tag";
 
+/// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
     /// Opens an existing file read-only.
@@ -76,6 +76,8 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     /// Returns the offset of the next data (or hole) at or after `offset`, if any.
     fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>>;
     fn sync_data(&self) -> io::Result<()>;
+    /// Starts writing the dirty pages. Makes nothing durable, and leaves errors to the next sync.
+    fn start_writeback(&self) {}
     /// Advises the kernel to drop a range from the page cache.
     fn uncache(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Returns whether any sync of this file failed, including an implicit one. Writes since the
@@ -209,6 +211,10 @@ impl DiskFile for RealFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn start_writeback(&self) {
+        Writeback::all(&self.0);
     }
 
     fn uncache(&self, offset: u64, len: u64) -> io::Result<()> {

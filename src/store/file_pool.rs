@@ -265,6 +265,13 @@ impl DiskFile for PooledFile {
         synced
     }
 
+    fn start_writeback(&self) {
+        // A file that cannot be reopened fails its sync too.
+        if let Ok(file) = self.file() {
+            file.start_writeback();
+        }
+    }
+
     fn uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         self.file()?.uncache(offset, len)
     }

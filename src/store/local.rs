@@ -82,6 +82,8 @@ pub struct LocalStore {
     pub(super) commits: [AtomicUsize; 2],
     /// Segments whose staging file may still be sealed, each with a weak handle to that file.
     pub(super) sealing: Mutex<Vec<(SegmentId, Weak<dyn DiskFile>)>>,
+    /// The shard that was last sealed into. Its entry in `segments/` is durable.
+    pub(super) durable_shard: Mutex<Option<PathBuf>>,
     pub(super) retired: Arc<RetiredFiles>,
     pub(super) used: UsedBytes,
     pub(super) budget: Option<Budget>,
@@ -161,6 +163,7 @@ impl LocalStore {
             retained: Arc::default(),
             commits: Default::default(),
             sealing: Mutex::default(),
+            durable_shard: Mutex::default(),
             retired: Arc::default(),
             used: UsedBytes::default(),
             downloads: budget.is_some().then(|| Downloads::load(dir)),

@@ -1,7 +1,7 @@
 //! Sealing, which turns staging files into flat segments without copying them.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -177,7 +177,8 @@ impl LocalStore {
         items: &mut [&mut Item<'_>],
         renamed: &mut Vec<(usize, PathBuf)>,
     ) -> Result<()> {
-        let mut folders = BTreeSet::new();
+        let mut shards = BTreeSet::new();
+        let mut has_records = false;
         for (at, item) in items.iter_mut().enumerate() {
             let staging = &mut *item.0;
             if staging.sealed {
@@ -192,19 +193,39 @@ impl LocalStore {
                 renamed.push((at, std::mem::replace(path, target)));
                 failpoint::reach("store.seal.renamed");
             }
-            folders.insert(folder);
+            shards.insert(folder);
+            has_records |= staging.recorded;
         }
-        if folders.is_empty() {
+        if shards.is_empty() {
             return Ok(());
         }
-        // Persist the entry of a new shard, the entries in it, and the removal of the staging
-        // names.
-        folders.extend([self.layout.segments(), self.layout.staging()]);
-        for folder in &folders {
-            self.disk.sync_dir(folder).map_err(|e| self.packs.poison(StoreError::io(folder, e)))?;
+
+        for shard in shards {
+            self.sync_shard(shard)?;
+        }
+        // A crash may bring back a staging name. Without a record, the next mount just removes it.
+        // With one, the file would be adopted, and written to although it is a segment.
+        if has_records {
+            self.sync_folder(&self.layout.staging())?;
         }
         failpoint::reach("store.seal.named");
         Ok(())
+    }
+
+    /// Persists the entries in a shard, and the shard's own entry unless the last seal did.
+    fn sync_shard(&self, shard: PathBuf) -> Result<()> {
+        self.sync_folder(&shard)?;
+
+        let is_durable = self.durable_shard.lock().as_ref() == Some(&shard);
+        if !is_durable {
+            self.sync_folder(&self.layout.segments())?;
+            *self.durable_shard.lock() = Some(shard);
+        }
+        Ok(())
+    }
+
+    fn sync_folder(&self, folder: &Path) -> Result<()> {
+        self.disk.sync_dir(folder).map_err(|e| self.packs.poison(StoreError::io(folder, e)))
     }
 
     fn index_all(&self, items: &[&mut Item<'_>], checksums: &Checksums) -> Result<()> {

@@ -252,6 +252,15 @@ impl Staging {
         }
     }
 
+    /// Starts writing the file's data to the disk, so that its sync has less to wait for.
+    pub(crate) fn start_writeback(&self) {
+        if let Body::File { file, .. } = &self.body
+            && !self.synced
+        {
+            file.start_writeback();
+        }
+    }
+
     /// Checks that no sync of this file has failed.
     ///
     /// # Errors

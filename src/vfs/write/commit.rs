@@ -191,8 +191,11 @@ impl Committer {
                 Entry::Vacant(entry) => drop(entry.insert(request)),
             }
         }
+        for request in nodes.values() {
+            Self::start_writeback(request);
+        }
         // Write-behind keeps uploading while it hashes, and does not block the files' writers.
-        self.hash_queue.finish(|node| nodes.contains_key(&node));
+        self.hash_queue.finish(self.hasher.hash_batch_len(), |node| nodes.contains_key(&node));
         let policies = self.policies.policy_changes();
         // Protects the blocks from garbage collection until their records are written.
         let commit = self.store.begin_commit();
@@ -301,6 +304,14 @@ impl Committer {
             let outcome = failures.get(&ino).map_or(Ok(()), |e| Err((e.errno(), e.to_string())));
             notify_waiters(waiters, &outcome);
             self.nodes.retire(&node);
+        }
+    }
+
+    /// Lets the disk write a file's data while it is hashed.
+    fn start_writeback(request: &CommitRequest) {
+        let Some(state) = request.node.state.try_read() else { return };
+        if let Some(staging) = state.staging().filter(|_| state.record().nlink > 0) {
+            staging.start_writeback();
         }
     }
 

@@ -33,6 +33,12 @@ pub(crate) struct LeafRange {
     is_awaited: bool,
 }
 
+impl LeafRange {
+    fn leaf_count(&self) -> u64 {
+        self.leaves.end - self.leaves.start
+    }
+}
+
 enum Job {
     /// The number of a batch, and its leaves.
     Hash(u64, Vec<LeafRange>),
@@ -55,8 +61,7 @@ impl Queue {
     /// Returns when a batch of up to `batch_len` leaves should start.
     fn due(&self, batch_len: u64) -> Option<Instant> {
         let first = self.ranges.front()?;
-        let queued: u64 =
-            self.ranges.iter().map(|range| range.leaves.end - range.leaves.start).sum();
+        let queued: u64 = self.ranges.iter().map(LeafRange::leaf_count).sum();
         Some(if first.is_awaited || queued >= batch_len {
             first.since
         } else {
@@ -171,9 +176,15 @@ impl HashQueue {
     }
 
     /// Waits until the leaves that are queued now for the chosen files are hashed, or hashing stalls.
-    /// The caller must not hold the lock of any file.
-    pub fn finish(&self, is_chosen: impl Fn(Ino) -> bool) {
+    /// Fewer than `batch_len` are left to the commit, which hashes them in one batch with the files'
+    /// last leaves. The caller must not hold the lock of any file.
+    pub fn finish(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
         let mut queue = self.shared.queue.lock();
+        let chosen = queue.ranges.iter().filter(|range| is_chosen(range.ino));
+        if chosen.map(LeafRange::leaf_count).sum::<u64>() < batch_len as u64 {
+            queue.ranges.retain(|range| range.is_awaited || !is_chosen(range.ino));
+        }
+
         for range in &mut queue.ranges {
             range.is_awaited |= is_chosen(range.ino);
         }

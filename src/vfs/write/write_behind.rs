@@ -71,7 +71,7 @@ component! {
 
 impl LeafHasher {
     /// Returns how many leaves a thread hashes at once.
-    fn hash_batch_len(&self) -> usize {
+    pub fn hash_batch_len(&self) -> usize {
         let leaf = self.options.profile.chunk_size as usize;
         let fitting = self.options.commit_bytes as usize / self.options.hash_threads.max(1) / leaf;
         sha256::batch_len(leaf).min(fitting).max(1)
