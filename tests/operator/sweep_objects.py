@@ -13,6 +13,9 @@ FILES = 1000
 # A scrub must return every file, however many there are. These leave the same kinds of objects.
 SCRUBBED_FILES = 100
 FILE_BYTES = 20_000
+# A photo has a pack of its own. The last leaf of the first is small, and that of the second is large.
+LEAF_BYTES = 1 << 20
+PHOTO_BYTES = [LEAF_BYTES + 5000, LEAF_BYTES + 300_000]
 SECTOR_BYTES = 4096
 # The most files that one flipped bit or bad sector may cost.
 MAX_LOST = 20
@@ -34,15 +37,20 @@ class ObjectSweep:
 
         generator = random.Random(1)
         self.files = {f"f{number:04}": generator.randbytes(FILE_BYTES) for number in range(file_count)}
-        self.write_history()
+        photos = {f"photo{number}": generator.randbytes(size) for number, size in enumerate(PHOTO_BYTES)}
+        self.write_history(photos)
+        self.files |= photos
 
-    def write_history(self):
+    def write_history(self, photos):
         """Leaves a base and deltas, a snapshot, and deleted blocks. The last files are only in the newest checkpoint."""
         site = self.site
         volume = site.create("volume", self.url, "min=2,target=2,wait_on=fsync")
         files = list(self.files.items())
         older = len(files) * 9 // 10
         with site.mounted(volume) as at:
+            for name, data in photos.items():
+                write_files(at, {name: data})
+                site.cairn("sync", at)
             write_files(at, {"deleted": bytes(range(256)), **dict(files[:older])})
             site.cairn("sync", at)
             (at / "deleted").unlink()
@@ -121,7 +129,7 @@ class ObjectSweep:
         stored = (self.intact / name).read_bytes()
         require(len(lost) * FILE_BYTES <= len(stored), f"{len(lost)} files are lost, more than the object can hold")
         if not self.site.is_encrypted:
-            require(all(self.files[one] in stored for one in lost), "a lost file has no data in the object")
+            require(all(self.files[one][:LEAF_BYTES] in stored for one in lost), "a lost file has no data in the object")
         if harm in ("flip", "sector"):
             require(len(lost) <= MAX_LOST, f"{len(lost)} files are lost")
 

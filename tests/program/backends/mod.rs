@@ -8,6 +8,7 @@ mod ipfs_cluster;
 mod kubo;
 mod kubo_leaves;
 mod packs;
+mod photos;
 mod pinata;
 mod pinning_service;
 mod providers;

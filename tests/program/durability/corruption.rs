@@ -5,7 +5,9 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Volume, World, difference, make_tree, run, snapshot, wait_until};
+use crate::support::{
+    Volume, World, difference, find_stored, make_tree, run, snapshot, wait_until,
+};
 
 type Tree = std::collections::BTreeMap<PathBuf, crate::support::Entry>;
 
@@ -30,7 +32,7 @@ fn flip_early(path: &Path) {
     flip_at(path, fs::metadata(path).unwrap().len().min(200) / 2);
 }
 
-fn flip_at(path: &Path, at: u64) {
+pub(crate) fn flip_at(path: &Path, at: u64) {
     let meta = fs::metadata(path).unwrap();
     let file = fs::File::options().read(true).write(true).open(path).unwrap();
     let mut bytes = vec![0; usize::try_from(meta.len() - at).unwrap().min(64)];
@@ -488,12 +490,11 @@ fn verification_finds_damage_in_any_leaf() {
     volume.cairn(&["sync"]).ok();
     for index in [0, 7, 17, 19] {
         let leaf = data.chunks(1 << 20).nth(index).unwrap();
-        let is_leaf = |path: &PathBuf| fs::read(path).is_ok_and(|bytes| bytes == leaf);
+        let intact_copy = || find_stored(&world.path("b"), leaf);
         volume.cairn(&["heal", "--wait"]).ok();
-        let block = files(&world.path("b/blocks")).into_iter().find(is_leaf).unwrap();
-        flip_at(&block, 100);
+        intact_copy().unwrap().flip(100);
         world.cairn(&["pin", "verify", &mount.text("large"), "--wait"]).may_fail();
-        wait_until("the leaf is repaired", || is_leaf(&block));
+        wait_until("the leaf is repaired", || intact_copy().is_some());
     }
 }
 

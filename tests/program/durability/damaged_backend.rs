@@ -5,7 +5,9 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Random, Volume, World, content, has_block_of, wait_until, write_files};
+use crate::support::{
+    Random, Volume, World, content, find_stored, has_block_of, wait_until, write_files,
+};
 
 const POLICY: &str = "min=2,target=2";
 /// Each of these files is one block.
@@ -119,12 +121,14 @@ fn gc_names_the_lost_file_that_stops_it() {
     let world = World::mountable();
     let volume = world.volume(&["b"], POLICY);
     let mount = volume.mount();
-    fs::write(mount.path("wedding"), Random::new(1).bytes(3 << 20)).unwrap();
+    let data = Random::new(1).bytes(3 << 20);
+    fs::write(mount.path("wedding"), &data).unwrap();
     volume.cairn(&["snapshot", "create", "kept"]).ok();
     volume.cairn(&["sync"]).ok();
     mount.umount().ok();
-    let root = world.run_ok("find", &["b/blocks", "-name", "bafybei*"]);
-    flip(&world.path(root.trim()), 20);
+    // The root follows the leaves in their pack, so it has the last mention of one.
+    let link = cairnfs::types::cid::of_raw(&data[..1 << 20]).to_bytes();
+    find_stored(&world.path("b"), &link).unwrap().flip(20);
 
     let volume = world.folder("recovered");
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).may_fail();

@@ -4,25 +4,29 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use crate::support::{Random, World, all_read, run, wait_until, write_files};
+use crate::support::{Random, World, all_read, find_stored, run, wait_until, write_files};
 
 #[test]
 fn file_with_a_missing_leaf_is_not_readable() {
-    let world = World::mountable();
-    let volume = world.volume(&["b"], "min=2,target=2");
-    let mount = volume.mount();
-    let data = Random::new(1).bytes(3 << 20);
-    fs::write(mount.path("large"), &data).unwrap();
-    mount.try_write(1).unwrap();
-    volume.cairn(&["sync"]).ok();
-    mount.umount().ok();
-    let leaf = cairnfs::types::cid::of_raw(&data[1 << 20..2 << 20]).to_string();
-    assert_ne!(world.run_ok("find", &["b", "-name", &leaf, "-print", "-delete"]), "");
-    let recovered = world.folder("recovered");
-    let from = world.backend_url("b");
-    let words = ["/large", "not verified: 1 of 2", "can be mounted"];
-    recovered.cairn(&["recover", "--from", &from]).fails(6, &words);
-    assert!(recovered.conditions().contains(&"unreadable_files".to_owned()));
+    // The second is too large for one pack, so its root stays there too.
+    for (setting, mebibytes) in [("packs=0", 3), ("pack_size=4MiB", 9)] {
+        let world = World::mountable();
+        let from = format!("{}&{setting}", world.backend_url("b"));
+        let volume = world.volume_on(std::slice::from_ref(&from), "min=2,target=2");
+        let mount = volume.mount();
+        let data = Random::new(1).bytes(mebibytes << 20);
+        fs::write(mount.path("large"), &data).unwrap();
+        mount.try_write(1).unwrap();
+        volume.cairn(&["sync"]).ok();
+        mount.umount().ok();
+
+        let leaf = find_stored(&world.path("b"), &data[1 << 20..2 << 20]).unwrap();
+        fs::remove_file(leaf.path).unwrap();
+        let recovered = world.folder("recovered");
+        let words = ["/large", "not verified: 1 of 2", "can be mounted"];
+        recovered.cairn(&["recover", "--from", &from]).fails(6, &words);
+        assert!(recovered.conditions().contains(&"unreadable_files".to_owned()));
+    }
 }
 
 #[test]
@@ -49,9 +53,7 @@ fn full_download_names_a_corrupt_file_and_fetches_the_others() {
     fs::write(mount.path("large"), &data).unwrap();
     write_files(&mount.at, 0..100);
     mount.umount().ok();
-    let leaf = cairnfs::types::cid::of_raw(&data[..1 << 20]).to_string();
-    let path = world.run_ok("find", &["b", "-name", &leaf]);
-    fs::write(world.path(path.trim()), vec![0; 1 << 20]).unwrap();
+    find_stored(&world.path("b"), &data[..1 << 20]).unwrap().flip(100);
     let recovered = world.folder("recovered");
     let words = ["1 file has no reachable intact copy (/large)"];
     recovered.cairn(&["recover", "--from", &world.backend_url("b"), "--full"]).fails(6, &words);

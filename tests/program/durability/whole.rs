@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::http::dashboard::{Browser, assert_has};
-use crate::support::{HttpMount, Mount, Random, Run, Volume, World, snapshot, wait_until};
+use crate::support::{HttpMount, Mount, Random, Run, Volume, World, find_stored, wait_until};
 
 fn coverage(volume: &Volume<'_>, id: &str) -> Value {
     let status = volume.status();
@@ -153,11 +153,7 @@ fn whole_point_pins_data_only_on_its_backend_and_until_it_is_abandoned() {
     let mount = whole_then_lagging(&volume);
     repack(&volume, &mount);
     let old_leaf = version(1)[..1 << 20].to_vec();
-    let has_old_file = |backend: &str| {
-        let files = snapshot(&world.path(backend).join("blocks")).into_keys();
-        let mut files = files.map(|path| world.path(backend).join("blocks").join(path));
-        files.any(|path| fs::read(path).is_ok_and(|data| data == old_leaf))
-    };
+    let has_old_file = |backend: &str| find_stored(&world.path(backend), &old_leaf).is_some();
 
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     assert_eq!([has_old_file("nas"), has_old_file("usb")], [false, true]);

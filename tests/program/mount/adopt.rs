@@ -12,8 +12,8 @@ use cairnfs::runtime::failpoint::NAMES;
 
 use crate::resources::full_disk::Disk;
 use crate::support::{
-    Entry, Random, Run, Volume, World, cannot_run, detach, difference, make_tree, run, snapshot,
-    wait_until,
+    Entry, Random, Run, Volume, World, cannot_run, detach, difference, find_stored, make_tree, run,
+    snapshot, wait_until,
 };
 
 const MIB: usize = 1 << 20;
@@ -365,11 +365,11 @@ fn copies_that_the_backend_has_lost_are_made_again() {
     let site = Site::new(&world, "home");
     site.write_photos(2, 2);
     let before = snapshot(&site.folder);
-    let root = world.cairn(&["cid", "home/My Pictures/photo 0"]).ok().stdout;
-    let root = root.split_whitespace().next().unwrap();
+    let photo = fs::read(site.folder.join("photo 0")).unwrap();
     site.crash("adopt.protected");
-    let deleted = site.sh(&format!(r#"find "$HOME/usb-home" -name '{root}*' -print -delete"#));
-    assert_eq!(deleted.lines().count(), 1);
+    let packs = site.sh(r#"find "$HOME/usb-home" -name packs"#);
+    let backend = Path::new(packs.trim()).parent().unwrap();
+    fs::remove_file(find_stored(backend, &photo[..MIB]).unwrap().path).unwrap();
     site.crash("adopt.removed");
     let recovered = site.recovered();
     assert_eq!(recovered[Path::new("photo 0")], before[Path::new("photo 0")]);

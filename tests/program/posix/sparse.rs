@@ -9,8 +9,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
-use crate::support::tree::bytes_below;
-use crate::support::{Mount, World, run};
+use crate::support::{Mount, World, data_bytes, run};
 
 const MIB: u64 = 1 << 20;
 const TIB: u64 = 1 << 40;
@@ -243,7 +242,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     let grown = memory(&mount, "VmHWM").saturating_sub(before);
     assert!(grown < MEMORY, "peak memory grew by {} MiB", grown / MIB);
     assert!(cpu_seconds(&mount) < CPU_SECONDS, "CPU time should not depend on the size of holes");
-    let stored = bytes_below(&world.path("b/blocks"));
+    let stored = data_bytes(&world.path("b"));
     assert!(stored < 16 * MIB, "the backend stores {stored} bytes of a sparse file");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();

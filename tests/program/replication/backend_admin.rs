@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{Mount, Volume, World, wait_until};
+use crate::support::{Mount, Volume, World, data_files, find_stored, wait_until};
 
 const FILES: usize = 12;
 
@@ -375,16 +375,14 @@ fn existing_blocks_are_adopted_without_upload() {
     let (all, files) = (FILES as u64 + 5, copies_at(&volume, "b"));
     assert_eq!(files, all);
     volume.cairn(&["backend", "read-only", "c", "--off"]).ok();
-    // Remove the backend from the volume and delete the leaf of `long`, which is too large for a
-    // pack.
+    // Remove the backend from the volume and delete the pack of `long`.
     volume.cairn(&["backend", "remove", "b", "--force"]).ok();
     wait_until("c has all files, verified", || settled(&volume) && copies_at(&volume, "c") == all);
-    let block = cairnfs::types::cid::of_raw(&vec![7u8; 1 << 20]).to_string();
-    let lost = tree(&world.path("b/blocks")).into_iter().find(|path| path.ends_with(&block));
-    let lost = lost.unwrap();
-    fs::remove_file(&lost).unwrap();
+    let lost = find_stored(&world.path("b"), &vec![7u8; 1 << 20]).unwrap();
+    fs::remove_file(lost.path).unwrap();
     volume.cairn(&["backend", "read-only", "c"]).ok();
-    let before = inodes(&world.path("b/blocks"));
+    let stored = || (inodes(&world.path("b/blocks")), data_files(&world.path("b"), 0));
+    let before = stored();
     let url = format!("{}&read_only=1", world.backend_url("b"));
     volume.cairn(&["backend", "add", &url]).ok();
     assert_eq!(copies_at(&volume, "b"), 0);
@@ -397,7 +395,7 @@ fn existing_blocks_are_adopted_without_upload() {
     wait_until("all replicas are verified", || settled(&volume));
     let again = volume.cairn(&["--json", "backend", "import", "b"]).ok().json();
     assert_eq!((&again["known"], &again["adopted"]), (&(files - 1).into(), &0.into()), "{again}");
-    assert_eq!(inodes(&world.path("b/blocks")), before, "the import should upload nothing");
+    assert_eq!(stored(), before, "the import should upload nothing");
     all_read(&mount, FILES);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::durability::corruption::{files, flip};
-use crate::support::{Mount, Volume, World, run, wait_until};
+use crate::durability::corruption::flip;
+use crate::support::{Mount, Volume, World, data_files, run, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// Allowed excess over the budget during reads, for a pack's reservation and in-flight downloads.
@@ -379,8 +379,7 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
     volume.cairn(&["sync"]).ok();
     until_settled(&volume);
     wait_until("the cache drains", || blocks_taken(&volume) <= 16 * MIB);
-    let mut large = files(&world.path("b/blocks"));
-    large.retain(|path| fs::metadata(path).unwrap().len() >= MIB);
+    let large = data_files(&world.path("b"), MIB);
     for (n, path) in large.iter().enumerate() {
         match n % 4 {
             0 => fs::remove_file(path).unwrap(),

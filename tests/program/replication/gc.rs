@@ -3,22 +3,15 @@
 
 use std::fs;
 use std::io::Write;
-use std::path::Path;
 use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::support::tree::bytes_below;
-use crate::support::{Volume, World, wait_until};
+use crate::support::{Volume, World, data_bytes, wait_until};
 
 fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(seed);
     std::iter::repeat_with(|| random.u8(..)).take(len).collect()
-}
-
-/// Returns the total size of the blocks in a directory backend.
-fn lies_at(place: &Path) -> u64 {
-    bytes_below(&place.join("blocks"))
 }
 
 fn gc(volume: &Volume<'_>, words: &[&str]) -> Vec<Value> {
@@ -50,7 +43,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
         value["cid"].as_str().unwrap().to_owned()
     };
     let (root, other) = (cid("back"), cid("gone"));
-    let before = lies_at(&world.path("b"));
+    let before = data_bytes(&world.path("b"));
     assert!(before >= 11 << 20);
     for name in ["gone", "back"] {
         fs::remove_file(mount.path(name)).unwrap();
@@ -67,7 +60,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
             assert_eq!(place["deleted_blocks"], 0, "{place}");
         }
     }
-    assert!(lies_at(&world.path("b")) >= before);
+    assert!(data_bytes(&world.path("b")) >= before);
     // The local store has dropped the data, so it is restored from the backends.
     let trash = volume.cairn(&["--json", "trash", "ls"]).ok().json();
     let list = trash["contents"].as_array().unwrap();
@@ -89,7 +82,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
         assert!(place["deleted_bytes"].as_u64().unwrap() >= 6 << 20, "{place}");
     }
     for id in ["b", "c"] {
-        let left = lies_at(&world.path(id));
+        let left = data_bytes(&world.path(id));
         // Expect 5 MiB of live data plus a little metadata.
         assert!((5 << 20..11 << 19).contains(&left), "{id}: {before} to {left}");
     }
@@ -121,7 +114,7 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
     // A point would upload the rest of the paused stream.
     volume.disable_burst_points();
     let mount = volume.mount();
-    let lying = |id: &str| lies_at(&world.path(id)) >> 20;
+    let lying = |id: &str| data_bytes(&world.path(id)) >> 20;
     // Write from another process, because every fork by another test would close the file.
     let begin = |name: &str, data: &[u8]| {
         let mut writer = world.command("dd");
@@ -169,7 +162,7 @@ fn automatic_gc_skips_shared_folder() {
     settled(&volume);
     fs::remove_file(mount.path("gone")).unwrap();
     let place = world.path("b");
-    wait_until("the orphaned blocks are collected", || lies_at(&place) < 3 << 20);
+    wait_until("the orphaned blocks are collected", || data_bytes(&place) < 3 << 20);
     assert!(fs::read(mount.path("kept")).unwrap() == bytes(2, 1 << 20));
     // Nothing is collected once another volume shares the backend.
     let other = world.path("other");
@@ -180,7 +173,7 @@ fn automatic_gc_skips_shared_folder() {
     fs::remove_file(mount.path("kept")).unwrap();
     let refused = volume.cairn(&["gc", "--backend", "b", "--run"]);
     refused.fails(1, &["also stores data there", "its own folder or bucket"]);
-    assert!(lies_at(&place) >= 1 << 20);
+    assert!(data_bytes(&place) >= 1 << 20);
     wait_until("the aborted GC pass is logged as an event", || {
         let events = volume.cairn(&["events", "--kind", "collection_aborted"]).ok().stdout;
         events.contains("also stores data there")

@@ -1,22 +1,16 @@
 //! The check of a backend that returns after its grace period.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::durability::corruption::{files, flip};
-use crate::support::{Random, Volume, World, wait_until};
+use crate::durability::corruption::flip_at;
+use crate::support::{Random, Volume, World, data_files, wait_until};
 
 const FILES: u64 = 12;
 const FILE_BYTES: usize = 2 << 20;
 
 fn content(n: u64) -> Vec<u8> {
     Random::new(n + 1).bytes(FILE_BYTES)
-}
-
-fn leaves(backend: &Path) -> Vec<PathBuf> {
-    let mut all = files(&backend.join("blocks"));
-    all.retain(|path| fs::metadata(path).is_ok_and(|about| about.len() == 1 << 20));
-    all
 }
 
 fn downloaded_bytes(volume: &Volume<'_>) -> usize {
@@ -26,7 +20,7 @@ fn downloaded_bytes(volume: &Volume<'_>) -> usize {
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
 }
 
-/// Lets `damage` change the only backend's leaves while it is unreachable. Returns the bytes downloaded
+/// Lets `damage` change the only backend's packs while it is unreachable. Returns the bytes downloaded
 /// until the state is `ok` again, and checks that a recovery would then succeed.
 fn return_after(damage: fn(&[PathBuf])) -> usize {
     let world = World::mountable();
@@ -43,7 +37,9 @@ fn return_after(damage: fn(&[PathBuf])) -> usize {
     wait_until("the grace period has ended", || {
         volume.cairn(&["backend", "list"]).ok().stdout.contains("do not count toward the policy")
     });
-    damage(&leaves(&world.path("offline")));
+    let packs = data_files(&world.path("offline"), 1 << 20);
+    assert_eq!(packs.len() as u64, FILES);
+    damage(&packs);
     fs::rename(world.path("offline"), world.path("b")).unwrap();
     wait_until("the state is ok", || volume.status()["state"] == "ok");
     let downloaded = downloaded_bytes(&volume);
@@ -61,15 +57,21 @@ fn unchanged_backend_is_only_sampled() {
 
 #[test]
 fn one_missing_block_is_repaired() {
-    return_after(|leaves| fs::remove_file(&leaves[5]).unwrap());
+    return_after(|packs| fs::remove_file(&packs[5]).unwrap());
 }
 
 #[test]
 fn one_truncated_block_is_repaired() {
-    return_after(|leaves| fs::write(&leaves[5], "short").unwrap());
+    return_after(|packs| fs::write(&packs[5], "short").unwrap());
 }
 
 #[test]
 fn corrupt_sample_has_every_copy_verified() {
-    return_after(|leaves| leaves.iter().for_each(|leaf| flip(leaf)));
+    return_after(|packs| {
+        for pack in packs {
+            // In the middle of each of its two leaves.
+            flip_at(pack, 1 << 19);
+            flip_at(pack, 3 << 19);
+        }
+    });
 }

@@ -17,6 +17,7 @@ mod proxy;
 mod requirements;
 mod run;
 mod servers;
+mod stored;
 pub mod tree;
 
 use std::fs;
@@ -44,6 +45,7 @@ pub use self::servers::s3::{S3Implementation, S3Server, SECRET, write_keys as wr
 pub use self::servers::sshd::Sshd;
 pub use self::servers::tls::TlsFront;
 pub use self::servers::webdav::{DAV_SECRET, DavKind, DavServer};
+pub use self::stored::{data_bytes, data_files, find_stored};
 pub use self::tree::{Entry, difference, make_tree, snapshot};
 
 /// A temporary home directory that holds everything a test creates.

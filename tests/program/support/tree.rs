@@ -176,18 +176,3 @@ pub fn make_tree(top: &Path) {
     set_mtime(&top.join("deep"), 1_100_000_000, 0);
     set_mtime(top, 1_200_000_000, 42);
 }
-
-/// Returns the total size of the files below `top`, which a daemon may rename or delete meanwhile.
-pub fn bytes_below(top: &Path) -> u64 {
-    fn size(path: &Path) -> std::io::Result<u64> {
-        let about = fs::symlink_metadata(path)?;
-        if !about.is_dir() {
-            return Ok(about.len());
-        }
-        let sizes = fs::read_dir(path)?.map(|entry| size(&entry?.path()));
-        sizes
-            .filter(|size| !matches!(size, Err(e) if e.kind() == std::io::ErrorKind::NotFound))
-            .sum()
-    }
-    size(top).unwrap()
-}

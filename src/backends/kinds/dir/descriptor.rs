@@ -10,6 +10,7 @@ use super::as_is::Folder;
 use super::backend::DirBackend;
 use super::removable::{DISK, MAX_AWAY, REMOVABLE, check_setting};
 use super::settings::DirSettings;
+use super::suitability::allows_large_directories;
 use crate::backends::backend::Backend;
 use crate::backends::error::Result;
 use crate::backends::layout::as_is::AsIsBackend;
@@ -75,9 +76,10 @@ fn with_packs(
     directory: Arc<DirBackend>,
     limits: pack::Limits,
     cache_dir: Option<&Path>,
-) -> Result<Arc<dyn Backend>> {
-    let (id, pack_store) = (directory.id(), Arc::new(directory.packs()?));
-    Ok(Arc::new(PackBackend::new(kind, (directory, pack_store), id, limits, cache_dir)?))
+) -> Result<PackBackend> {
+    let id = directory.id();
+    let pack_store = Arc::new(directory.packs()?);
+    PackBackend::new(kind, (directory, pack_store), id, limits, cache_dir)
 }
 
 impl BackendConfig for DirSettings {
@@ -119,7 +121,10 @@ impl BackendConfig for DirSettings {
         if !writes_packs && !directory.has_packs() {
             return Ok(directory);
         }
-        with_packs(KIND.name, directory, self.limits(), cache_dir)
+
+        let packs_leaves = writes_packs && allows_large_directories(&directory.blocks.root_dir.dir);
+        let backend = with_packs(KIND.name, directory, self.limits(), cache_dir)?;
+        Ok(Arc::new(if packs_leaves { backend.with_leaf_packs() } else { backend }))
     }
 }
 
@@ -162,6 +167,6 @@ impl BackendConfig for ArchiveSettings {
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>> {
         let directory = Arc::new(DirBackend::open(&self.path, context.options, context.create)?);
         let limits = pack::Limits::archives(self.format, self.pack_size);
-        with_packs(self.format.name(), directory, limits, context.cache_dir)
+        Ok(Arc::new(with_packs(self.format.name(), directory, limits, context.cache_dir)?))
     }
 }

@@ -9,7 +9,7 @@ use crate::types::error::Result;
 /// Settings parsed from the URL of a directory backend.
 pub(crate) struct DirSettings {
     pub path: PathBuf,
-    /// Whether small blocks are grouped into packs.
+    /// Whether small blocks, and the leaves of a file, are grouped into packs.
     pub packs: bool,
     pub pack_size: usize,
 }

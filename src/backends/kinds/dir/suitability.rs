@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::errno::{errno_of, explain};
 use super::root::flush;
+use super::sync::has_type;
 use crate::backends::error::{BackendError, ErrorKind};
 
 /// Tests the required system calls in `tmp`, the temporary directory of the backend at `path`.
@@ -64,6 +65,19 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         }
         Err(errno) => Err(fail(errno)),
     }
+}
+
+/// Returns whether one directory can hold a file for each of a user's photos. FAT and exFAT search a
+/// directory from its start, and one of FAT32 is full at about 9,000 packs.
+pub(super) fn allows_large_directories(dir: &OwnedFd) -> bool {
+    const FAT: u32 = 0x4d44;
+    const EXFAT: u32 = 0x2011_bab0;
+    const FUSE: u32 = 0x6573_5546;
+
+    // A FUSE driver of a block device does not tell which filesystem it serves.
+    let has_device = rustix::fs::fstat(dir).is_ok_and(|stat| rustix::fs::major(stat.st_dev) != 0);
+    let is_unknown_disk = has_device && has_type(dir, &[FUSE]);
+    !is_unknown_disk && !has_type(dir, &[FAT, EXFAT])
 }
 
 fn is_rclone(dir: &OwnedFd) -> bool {

@@ -122,7 +122,7 @@ fn supports_syncfs(at: impl AsFd) -> bool {
     has_type(at, &[EXT, XFS, BTRFS, F2FS])
 }
 
-fn has_type(at: impl AsFd, types: &[u32]) -> bool {
+pub(super) fn has_type(at: impl AsFd, types: &[u32]) -> bool {
     // The magic numbers are 32 bits wide, regardless of the width of `f_type`.
     rustix::fs::fstatfs(at).is_ok_and(|stat| types.contains(&(stat.f_type.cast_unsigned() as u32)))
 }

@@ -86,8 +86,7 @@ pub(crate) struct PackBackend {
     pub(super) trusts_listing: AtomicBool,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
-    /// Set for a remote store, where a request costs more than a larger transfer, and for encoded
-    /// packs.
+    /// Set where a request or a flush costs more than a larger transfer, and for encoded packs.
     leaf_packs: Option<LeafPacks>,
     pub(super) encoding: Encoding,
     tables: Tables,
@@ -138,7 +137,7 @@ impl PackBackend {
         })
     }
 
-    /// Also packs the leaves of large files, and prefetches the neighbours of small blocks.
+    /// Also packs the leaves of large files.
     pub fn with_leaf_packs(self) -> Self {
         Self { leaf_packs: Some(LeafPacks::new(self.kind, self.limits.pack)), ..self }
     }
@@ -152,6 +151,17 @@ impl PackBackend {
     /// Returns the storage below the layout, and the target size of a pack.
     pub fn storage(&self) -> (Arc<dyn Backend>, Arc<dyn PackStore>, usize) {
         (Arc::clone(&self.inner), Arc::clone(&self.pack_store), self.limits.pack)
+    }
+
+    /// Returns whether the packs are files of a `file://` backend, where a request has no round trip.
+    pub(super) fn is_directory(&self) -> bool {
+        self.kind == "dir"
+    }
+
+    /// Returns whether a read is worth merging with those of its neighbours, to share a round trip
+    /// or the decoding of a frame.
+    fn merges_reads(&self) -> bool {
+        self.leaf_packs.is_some() && !(self.is_directory() && self.encoding.is_plain())
     }
 
     pub(super) fn encoded<'p>(&'p self, name: &'p str, len: u64) -> EncodedPack<'p> {
@@ -326,10 +336,15 @@ impl PackBackend {
         if let Some(len) = len.filter(|len| *len > range.start && !is_encoded(pack)) {
             range.end = range.end.min(len);
         }
-        if self.leaf_packs.is_some() && at.len as usize > BLOCK_MAX {
-            // The caller has its own readahead for large files.
+        // The caller has its own readahead for large files.
+        let is_large = at.len as usize > BLOCK_MAX;
+        if is_large && self.merges_reads() {
             return self.leaf_reads.read(self, pack, range).await;
         }
+        if is_large && self.is_directory() {
+            return self.read_content(pack, range).await;
+        }
+
         let unit = match len.filter(|_| is_encoded(pack)) {
             Some(len) => self.encoded(pack, len).widen(&range).await?,
             None => Some(range.clone()),
@@ -705,7 +720,7 @@ impl Backend for PackBackend {
 
     async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
         // A node lies beside the leaves of its own file, which the reader fetches one by one.
-        if self.leaf_packs.is_some() && cid.codec() == cid::RAW {
+        if self.merges_reads() && cid.codec() == cid::RAW {
             if self.pack_of(cid).is_none() {
                 self.usable().await?;
             }

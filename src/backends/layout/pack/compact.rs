@@ -91,6 +91,9 @@ impl PackBackend {
                 }
                 repacked => repacked?,
             };
+            if retired > 0 && written == 0 && self.is_directory() {
+                self.delete_dead(group).await?;
+            }
             self.delete_replaced_if_low_on_space().await?;
             // Skip a group that cannot be read.
             if retired > 0 {
@@ -122,6 +125,15 @@ impl PackBackend {
     /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh it.
     async fn delete_replaced(&self) -> Result<u64> {
         self.delete_retired_where(|name, _| self.replaced.lock().contains(name)).await
+    }
+
+    /// Deletes the packs of `group` that were retired without a live block. No reader needs a grace
+    /// period for them, and the owner of a disk expects a deleted video to free its space.
+    async fn delete_dead(&self, group: &[String]) -> Result<u64> {
+        let is_dead = |name: &str, _| {
+            group.iter().any(|dead| dead == name) && self.replaced.lock().contains(name)
+        };
+        self.delete_retired_where(is_dead).await
     }
 
     async fn delete_replaced_if_low_on_space(&self) -> Result<()> {

@@ -1,5 +1,5 @@
-//! Uploads the leaves of large files to an object store as packs, without a request per leaf. A file
-//! that fits one pack gets its root into the same one.
+//! Uploads the leaves of large files as packs, without a request or a flush per leaf. A file that fits
+//! one pack gets its root into the same one.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::types::{Block, Cid};
 const MIN_PACK_BYTES: u64 = 8 << 20;
 /// Packs that are being built or uploaded. They are held in memory.
 const UPLOADS: usize = 4;
-/// How long a pack that this process wrote is assumed to exist.
+/// How long a pack that this process uploaded to a remote store is assumed to exist.
 const FRESH: Duration = Duration::from_mins(1);
 /// Among more than `FEW` unindexed blocks, one in `SAMPLE_STEP` is looked up as a separate object.
 const FEW: usize = 8;
@@ -202,7 +202,7 @@ impl LeafPacks {
     /// directory, which has no round trip to hide.
     fn permits_per_pack(&self, backend: &PackBackend) -> u32 {
         let is_short = 2 * UPLOADS * self.pack_bytes as usize > buffers::limit();
-        1 << (u32::from(is_short) + u32::from(backend.kind == "dir"))
+        1 << (u32::from(is_short) + u32::from(backend.is_directory()))
     }
 
     async fn put_pack(
@@ -224,9 +224,12 @@ impl LeafPacks {
         };
         let (name, sealed) = backend.seal_leaves(leaves.with_rows(rows), trailer.to_vec()).await?;
         backend.upload(&name, &sealed).await?;
-        let mut fresh = self.fresh.lock();
-        fresh.retain(|_, at| at.elapsed() < FRESH);
-        fresh.insert(name, Instant::now());
+
+        if !backend.is_directory() {
+            let mut fresh = self.fresh.lock();
+            fresh.retain(|_, at| at.elapsed() < FRESH);
+            fresh.insert(name, Instant::now());
+        }
         Ok(())
     }
 }

@@ -1,0 +1,180 @@
+//! Tests of files of several leaves on a directory backend, where each flush and each file costs a
+//! spinning disk a seek.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::support::{
+    Mount, Process, Random, Volume, World, data_files, require_programs, wait_until,
+};
+
+const POLICY: &str = "min=2,target=2,max=2";
+const PHOTO_BYTES: usize = 4_000_000;
+const LEAF_BYTES: u64 = 1 << 20;
+
+fn photo(number: u64) -> Vec<u8> {
+    Random::new(number + 1).bytes(PHOTO_BYTES)
+}
+
+fn write_photos(mount: &Mount<'_>, numbers: std::ops::Range<u64>) {
+    for number in numbers {
+        fs::write(mount.path(&format!("{number}.jpg")), photo(number)).unwrap();
+    }
+}
+
+/// Returns the files of the backend that are large enough for a full leaf.
+fn large_files(world: &World) -> Vec<PathBuf> {
+    data_files(&world.path("disk"), LEAF_BYTES)
+}
+
+fn assert_recovers(world: &World, numbers: impl Iterator<Item = u64>) {
+    let (recovered, _) = world.recover("disk", "recovered");
+    let mount = recovered.mount();
+    for number in numbers {
+        assert!(fs::read(mount.path(&format!("{number}.jpg"))).unwrap() == photo(number));
+    }
+    mount.umount().ok();
+}
+
+/// Returns the paths that the daemon flushes during `work`.
+fn flushes_during(world: &World, mount: &Mount<'_>, work: impl FnOnce()) -> Vec<String> {
+    let pid = mount.pid().as_raw_nonzero().to_string();
+    let mut strace = world.command("strace");
+    strace.args(["-qq", "-f", "-y", "-o", "flushes", "-p", &pid]);
+    strace.args(["-e", "trace=fsync,fdatasync,syncfs"]);
+    let strace = Process::spawn(&mut strace);
+    wait_until("every thread is traced", || {
+        fs::read_dir(format!("/proc/{pid}/task")).unwrap().all(|task| {
+            let status = fs::read_to_string(task.unwrap().path().join("status"));
+            status.is_ok_and(|status| !status.contains("TracerPid:\t0\n"))
+        })
+    });
+
+    work();
+    drop(strace);
+
+    let trace = fs::read_to_string(world.path("flushes")).unwrap();
+    let path = |line: &str| Some(line.split_once("sync")?.1.split(['<', '>']).nth(1)?.to_owned());
+    trace.lines().filter(|line| !line.contains("resumed>")).filter_map(path).collect()
+}
+
+#[test]
+fn photo_costs_three_flushes_on_a_directory_and_four_locally() {
+    const PHOTOS: usize = 40;
+    let world = World::mountable();
+    require_programs(&["strace"]);
+    let volume = world.volume(&["disk"], POLICY);
+    // Timers have flushes of their own, whose number depends on the speed of the machine.
+    volume.set(&[
+        "commit.interval_s=3600",
+        "checkpoint.delta_interval_s=3600",
+        "restore_points.interval_s=0",
+    ]);
+    let mount = volume.mount();
+    write_photos(&mount, 100..101);
+
+    let flushed = flushes_during(&world, &mount, || write_photos(&mount, 0..PHOTOS as u64));
+    let count = |folder: PathBuf| {
+        flushed.iter().filter(|path| Path::new(path).starts_with(&folder)).count()
+    };
+
+    // What is not per photo, such as a new journal segment, stays below one flush for each.
+    assert_eq!(count(world.path("disk")) / PHOTOS, 3, "{flushed:#?}");
+    assert_eq!(count(volume.dir.clone()) / PHOTOS, 4, "{flushed:#?}");
+    assert_eq!(large_files(&world).len(), PHOTOS + 1);
+
+    // The closes alone have made them recoverable.
+    mount.kill();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    assert_recovers(&world, 0..PHOTOS as u64);
+}
+
+fn collect_garbage(volume: &Volume<'_>) {
+    volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+}
+
+#[test]
+fn deleted_photo_frees_its_pack_at_once_and_unread() {
+    let world = World::mountable();
+    let volume = world.volume(&["disk"], POLICY);
+    volume.set(&["restore_points.interval_s=0"]);
+    let mount = volume.mount();
+    write_photos(&mount, 0..3);
+    volume.cairn(&["sync"]).ok();
+    let before = large_files(&world);
+    assert_eq!(before.len(), 3);
+
+    // A pack that had to be read could not be freed with this damage.
+    fs::remove_file(mount.path("1.jpg")).unwrap();
+    let dead = fs::File::options().write(true).open(&before[1]).unwrap();
+    dead.write_all_at(&vec![0; PHOTO_BYTES], 0).unwrap();
+    volume.cairn(&["sync"]).ok();
+    collect_garbage(&volume);
+
+    assert_eq!(large_files(&world), [before[0].clone(), before[2].clone()]);
+    mount.umount().ok();
+    assert_recovers(&world, [0, 2].into_iter());
+}
+
+#[test]
+fn directory_without_packs_keeps_a_file_for_each_leaf() {
+    let world = World::mountable();
+    let url = format!("{}&packs=0", world.backend_url("disk"));
+    let volume = world.volume_on(&[url], POLICY);
+    let mount = volume.mount();
+    write_photos(&mount, 0..2);
+    mount.umount().ok();
+
+    assert_eq!(large_files(&world).len(), 6);
+    assert!(!world.path("disk/packs").exists());
+}
+
+#[test]
+fn damaged_or_lost_pack_of_a_photo_is_repaired() {
+    let world = World::mountable();
+    let volume = world.volume(&["disk"], POLICY);
+    let mount = volume.mount();
+    write_photos(&mount, 0..4);
+    volume.cairn(&["sync"]).ok();
+
+    let packs = large_files(&world);
+    let open = |path: &Path| fs::File::options().write(true).open(path).unwrap();
+    open(&packs[0]).write_all_at(&[0; 4096], 0).unwrap();
+    open(&packs[1]).write_all_at(&[0; 4096], 2 * LEAF_BYTES).unwrap();
+    open(&packs[2]).set_len(LEAF_BYTES).unwrap();
+    fs::remove_file(&packs[3]).unwrap();
+    world.cairn(&["pin", "verify", "--wait", &mount.text("")]).may_fail();
+    volume.cairn(&["heal", "--wait"]).ok();
+
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    assert_recovers(&world, 0..4);
+}
+
+#[test]
+fn edit_does_not_carry_local_damage_into_a_new_version() {
+    const AT: u64 = 300_000;
+    let world = World::mountable();
+    let volume = world.volume(&["disk"], POLICY);
+    let mount = volume.mount();
+    write_photos(&mount, 0..1);
+    mount.umount().ok();
+
+    // The page is intact when it is first read, and damaged when the edit needs it.
+    let mount = volume.mount();
+    let file = fs::File::options().read(true).write(true).open(mount.path("0.jpg")).unwrap();
+    file.read_exact_at(&mut [0; 10], AT).unwrap();
+    let segment = world.run_ok("find", &["volume/store/segments", "-name", "*.seg"]);
+    let segment = fs::File::options().write(true).open(world.path(segment.trim())).unwrap();
+    segment.write_all_at(&[0; 100], AT + 10).unwrap();
+    file.write_all_at(b"x", AT).unwrap();
+    drop(file);
+    mount.umount().ok();
+
+    let mut edited = photo(0);
+    edited[AT as usize] = b'x';
+    let mount = volume.mount();
+    assert!(fs::read(mount.path("0.jpg")).unwrap() == edited);
+    mount.umount().ok();
+}
