@@ -146,7 +146,7 @@ impl Fetcher {
             Arc::new(Semaphore::new(permits_for(bytes.max(Block::MAX_LEN as u64)) as usize))
         };
         Self {
-            local_writer: LocalWriter::new(Arc::clone(&store), calls.bridge.clone()),
+            local_writer: LocalWriter::new(Arc::clone(&store), calls.bridge.clone(), ahead_bytes),
             verifier: Verifier::new(calls.bridge.clone()),
             store,
             registry,
@@ -239,9 +239,10 @@ impl Fetcher {
         }
     }
 
-    /// Returns a verified block that is still being stored.
+    /// Returns a verified block that is still being stored, or that the store just had no room for.
     pub fn downloaded(&self, id: &Cid) -> Option<Bytes> {
-        self.flights.lock().get(id)?.early.borrow().clone()
+        let early = self.flights.lock().get(id).and_then(|flight| flight.early.borrow().clone());
+        early.or_else(|| self.local_writer.unstored(id))
     }
 
     /// Returns whether downloaded bytes match their CID.

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::unstored::UnstoredBlocks;
 use crate::replication::error::ReplicationError;
 use crate::runtime::Bridge;
 use crate::store::{Kept, LocalStore, PackTicket};
 use crate::telemetry;
-use crate::types::Block;
+use crate::types::{Block, Cid};
 
 /// Stores downloaded blocks locally.
 ///
@@ -18,6 +20,7 @@ pub(crate) struct LocalWriter {
     store: Arc<LocalStore>,
     bridge: Bridge,
     state: Mutex<State>,
+    unstored: UnstoredBlocks,
 }
 
 #[derive(Default)]
@@ -29,8 +32,16 @@ struct State {
 }
 
 impl LocalWriter {
-    pub fn new(store: Arc<LocalStore>, bridge: Bridge) -> Arc<Self> {
-        Arc::new(Self { store, bridge, state: Mutex::default() })
+    /// Nothing is prefetched while the store is full, so the blocks that do not fit may use the
+    /// `prefetch_bytes` of memory.
+    pub fn new(store: Arc<LocalStore>, bridge: Bridge, prefetch_bytes: u64) -> Arc<Self> {
+        let unstored = UnstoredBlocks::new(prefetch_bytes);
+        Arc::new(Self { store, bridge, state: Mutex::default(), unstored })
+    }
+
+    /// Returns a recent download for which the store had no room.
+    pub fn unstored(&self, cid: &Cid) -> Option<Bytes> {
+        self.unstored.get(cid)
     }
 
     /// Tries to store a block that matches its CID.
@@ -47,12 +58,17 @@ impl LocalWriter {
     }
 
     fn keep(self: &Arc<Self>, block: &Block) {
+        if !self.unstored.is_empty() && self.store.has_room(Block::MAX_LEN as u64) {
+            self.unstored.clear();
+        }
+
         match self.store.keep(block) {
             Ok(Kept::Repaired(ticket)) => {
                 telemetry::metrics().replication_repairs.inc();
                 self.sync_later(ticket);
             }
-            Ok(Kept::Cached | Kept::PassedBy) => {}
+            Ok(Kept::Cached) => {}
+            Ok(Kept::PassedBy) => self.unstored.add(block),
             // The read still succeeds, and the next one retries the store.
             Err(error) => {
                 tracing::warn!(%error, cid = %block.cid, "cannot store a downloaded block locally");

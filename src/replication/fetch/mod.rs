@@ -10,4 +10,5 @@ mod neighbours;
 mod pack_locks;
 pub(super) mod prefetch;
 pub(super) mod replica_locations;
+mod unstored;
 mod verifier;

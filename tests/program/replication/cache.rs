@@ -464,3 +464,32 @@ fn parallel_streams_download_each_leaf_once() {
     let read = STREAMS * FILE_MIB as u64;
     assert!((read / 2..=read * 13 / 10).contains(&downloaded), "{downloaded} MiB for {read} MiB");
 }
+
+#[test]
+fn full_cache_that_can_evict_nothing_downloads_each_leaf_once() {
+    const FILE_MIB: u64 = 48;
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    let data = bytes(1, (FILE_MIB * MIB) as usize);
+    fs::write(mount.path("film"), &data).unwrap();
+    until_settled(&volume);
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+
+    // With one backend and a cache, the file has too few copies to be evicted.
+    let from = world.backend_url("b");
+    let as_cache = ["--local-role", "cache", "--cache-size", "16MiB"];
+    volume.cairn(&[&["recover", "--from", &from][..], &as_cache].concat()).ok();
+    let mount = volume.mount();
+    let mut film = fs::File::open(mount.path("film")).unwrap();
+    let mut piece = vec![0; 128 << 10];
+    for expected in data.chunks(piece.len()) {
+        film.read_exact(&mut piece).unwrap();
+        assert!(piece == expected);
+    }
+    drop(film);
+
+    let downloaded = volume.status()["backends"][1]["read_bytes"].as_u64().unwrap() / MIB;
+    assert!((FILE_MIB / 2..=FILE_MIB * 13 / 10).contains(&downloaded), "{downloaded} MiB");
+}
