@@ -1,12 +1,15 @@
 """What is measured. Each step gets the options and the place's root, and gives seconds."""
 
+import argparse
 import functools
 import hashlib
 import os
+import random
 import shutil
 import struct
 import sys
 import time
+from pathlib import Path
 
 from .peers import PEERS
 from .places import run
@@ -113,6 +116,20 @@ def random_read(workers, options, root):
 
     stream_read(options, root)  # warm
     return spread(work, places_in_stream(options, options.pages * 10), workers)
+
+
+def cold_random_read(options: argparse.Namespace, root: Path) -> float:
+    """One page of each MiB, so that no read profits from an earlier one."""
+    def work() -> None:
+        fd, buffer = os.open(f"{root}/stream", os.O_RDONLY), [bytearray(SMALL)]
+        for offset in offsets:
+            os.preadv(fd, buffer, offset)
+        os.close(fd)
+
+    generator = random.Random(1)
+    offsets = [(mib << 20) + generator.randrange(256) * SMALL for mib in range(options.size_mib)]
+    generator.shuffle(offsets)
+    return timed(work)
 
 
 def random_write(options, root):
@@ -316,6 +333,8 @@ def rows(options):
             Step(f"write {options.size_mib} MiB, fsync", stream_write, mib, bars={"disk": 0.95},
                  # Three copies are written.
                  quorum_bars={"disk": 0.3}),
+            Step("read pages of 4 KiB at random, cold", cold_random_read, (options.size_mib, "/s"), reads=True,
+                 cold=True, bars={"disk": 0.3}),
             Step("read it, cold", stream_read, mib, reads=True, cold=True, bars={"disk": 0.95}),
             Step("read it, warm", stream_read, mib, reads=True, warm=True, bars={"disk": 0.95}),
         ],
