@@ -153,6 +153,44 @@ fn damaged_or_lost_pack_of_a_photo_is_repaired() {
 }
 
 #[test]
+fn damaged_end_of_a_shared_pack_costs_one_photo() {
+    const PHOTOS: u64 = 24;
+    let small_photo = |number: u64| Random::new(number + 1).bytes(1_200_000);
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=2");
+    let mount = volume.mount();
+    for number in 0..PHOTOS {
+        fs::write(mount.path(&format!("{number}.jpg")), small_photo(number)).unwrap();
+    }
+
+    // A backend that is added later gets the photos in batches.
+    volume.cairn(&["backend", "add", &world.backend_url("disk")]).ok();
+    volume.cairn(&["heal", "--wait"]).ok();
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    let packs = large_files(&world);
+    assert!((1..PHOTOS as usize).contains(&packs.len()), "{packs:#?}");
+
+    for pack in &packs {
+        let file = fs::File::options().write(true).open(pack).unwrap();
+        file.set_len(file.metadata().unwrap().len() - 8192).unwrap();
+    }
+    let recovered = world.folder("recovered");
+    recovered.cairn(&["recover", "--from", &world.backend_url("disk")]).may_fail();
+
+    let mount = recovered.mount();
+    let is_lost = |number: &u64| match fs::read(mount.path(&format!("{number}.jpg"))) {
+        Ok(bytes) => {
+            assert!(bytes == small_photo(*number));
+            false
+        }
+        Err(_) => true,
+    };
+    assert_eq!((0..PHOTOS).filter(is_lost).count(), packs.len());
+    mount.kill();
+}
+
+#[test]
 fn edit_does_not_carry_local_damage_into_a_new_version() {
     const AT: u64 = 300_000;
     let world = World::mountable();

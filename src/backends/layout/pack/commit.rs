@@ -4,18 +4,21 @@
 use std::cell::Cell;
 use std::collections::HashSet;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::backend::PackBackend;
+use super::file_blocks::FileBlocks;
 use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Contents, Sealed};
 use super::name::{now, pack_name};
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::leaves::Leaves;
 use crate::backends::operation::may_use_reserve;
 use crate::backends::pacing::is_express;
-use crate::types::Block;
 use crate::types::error::failed;
+use crate::types::{Block, Cid};
 
 /// A queued put and the channel for its result.
 pub(super) struct Waiting {
@@ -143,25 +146,33 @@ impl PackBackend {
         build(move || encode(&Contents::of(&blocks))).await
     }
 
-    /// Like [`Self::seal`], for `leaves` followed by `trailer`. Reads each leaf as it is needed.
-    pub(super) async fn seal_leaves(
+    /// Like [`Self::seal`], for the blocks of `files`. Reads each leaf from `source` as it is needed.
+    pub(super) async fn seal_files(
         &self,
-        leaves: Leaves,
-        trailer: Vec<Block>,
+        source: Leaves,
+        files: Vec<FileBlocks>,
     ) -> Result<(String, Sealed)> {
         let encode = self.encoder(self.limits.form);
         build(move || {
+            // Each row, with its data if that is in memory.
+            let mut blocks: Vec<((Cid, u64), Option<&Bytes>)> = Vec::new();
+            for file in &files {
+                blocks.extend(file.leaves.iter().map(|row| (*row, None)));
+                for block in &file.trailer {
+                    check::block(block)?;
+                    blocks.push(((block.cid, block.data.len() as u64), Some(&block.data)));
+                }
+            }
+
             let failure = Cell::new(None);
-            let trailer = Contents::of(&trailer);
-            let rows = leaves.rows().iter().map(|(cid, len)| (*cid, *len as u32));
-            let read = |index: usize| match leaves.rows().get(index) {
-                Some(row) => leaves.read(*row).map_err(|error| {
+            let read = |index: usize| match blocks[index] {
+                (_, Some(data)) => Ok(data.clone()),
+                (row, None) => source.read(row).map_err(|error| {
                     failure.set(Some(error));
                     failed("a leaf cannot be read")
                 }),
-                None => (trailer.read)(index - leaves.rows().len()),
             };
-            let rows = rows.chain(trailer.rows.iter().copied()).collect();
+            let rows = blocks.iter().map(|((cid, len), _)| (*cid, *len as u32)).collect();
             let sealed = encode(&Contents { rows, read: Box::new(read) });
             failure.take().map_or(sealed, Err)
         })

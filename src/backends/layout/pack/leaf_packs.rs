@@ -1,7 +1,8 @@
 //! Uploads the leaves of large files as packs, without a request or a flush per leaf. A file that fits
-//! one pack gets its root into the same one.
+//! one pack gets its root into the same one, right behind its leaves.
 
 use std::collections::{HashMap, HashSet};
+use std::slice;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -10,11 +11,11 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::backend::PackBackend;
+use super::file_blocks::FileBlocks;
 use super::index::{BlockLocation, Index};
 use super::label::BLOCKS_MAX;
 use super::limits::SIZES;
-use crate::backends::backend::Presence;
-use crate::backends::check;
+use crate::backends::backend::{Backend, Presence};
 use crate::backends::error::Result;
 use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
@@ -160,42 +161,94 @@ impl LeafPacks {
         let due = leaves.only(
             leaves.rows().iter().zip(found).map(|((_, len), one)| one != Presence::Present(*len)),
         );
-        let is_packable = cids.iter().all(Index::takes);
-        if is_packable && self.fit_one_pack(backend, &due, trailer)? {
-            return self.put_pack(backend, &due, due.rows(), trailer).await.map(|()| true);
-        }
-        if due.bytes() < MIN_PACK_BYTES || !is_packable {
+        if !cids.iter().all(Index::takes) {
             return due.put_by_parts(backend).await.map(|()| false);
         }
-        let longest = due.rows().iter().map(|(_, len)| *len).fold(1, u64::max);
-        let most = (self.pack_bytes / longest).max(1) as usize;
-        let packs = due.bytes().div_ceil(self.pack_bytes) as usize;
-        let per_pack = due.rows().len().div_ceil(packs).min(most);
-        let uploads: Vec<_> = due
-            .rows()
-            .chunks(per_pack)
-            .map(|rows| self.put_pack(backend, &due, rows, &[]))
-            .collect();
-        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await.map(|()| false)
+        if !Self::may_pack_trailer(backend, &due, trailer)? {
+            return self.put_without_trailer(backend, &due).await.map(|()| false);
+        }
+
+        let files = FileBlocks::group(due.rows(), trailer);
+        if self.fit_one_pack(&files) {
+            return self.put_pack(backend, &due, files).await.map(|()| true);
+        }
+
+        let (whole, rest): (Vec<_>, Vec<_>) = files
+            .into_iter()
+            .partition(|file| !file.leaves.is_empty() && self.fit_one_pack(slice::from_ref(file)));
+        if whole.iter().all(|file| file.trailer.is_empty()) {
+            return self.put_without_trailer(backend, &due).await.map(|()| false);
+        }
+        self.put_packs(backend, &due, self.divide_into_packs(whole)).await?;
+
+        // What is left are files that need several packs, and small ones.
+        let rows: Vec<_> = rest.iter().flat_map(|file| file.leaves.iter().copied()).collect();
+        self.put_without_trailer(backend, &due.with_rows(&rows)).await?;
+        let left: HashSet<Cid> =
+            rest.iter().flat_map(|file| &file.trailer).map(|block| block.cid).collect();
+        // The trailer's own order has each node behind its children.
+        let blocks: Vec<Block> =
+            trailer.iter().filter(|block| left.contains(&block.cid)).cloned().collect();
+        backend.put_many(&blocks).await.map(|()| true)
     }
 
-    fn fit_one_pack(
-        &self,
-        backend: &PackBackend,
-        leaves: &Leaves,
-        trailer: &[Block],
-    ) -> Result<bool> {
-        let bytes: u64 = trailer.iter().map(|block| block.data.len() as u64).sum();
-        let fits = leaves.bytes() + bytes <= self.pack_bytes
-            && leaves.rows().len() + trailer.len() <= BLOCKS_MAX
-            && trailer.iter().all(|block| backend.is_small(block));
-        if !fits || trailer.is_empty() || leaves.rows().is_empty() {
+    /// Returns whether the blocks of `trailer` are new and small, so that they can join `leaves`.
+    fn may_pack_trailer(backend: &PackBackend, leaves: &Leaves, trailer: &[Block]) -> Result<bool> {
+        let is_small = trailer.iter().all(|block| backend.is_small(block));
+        if !is_small || trailer.is_empty() || leaves.rows().is_empty() {
             return Ok(false);
         }
-        trailer.iter().try_for_each(check::block)?;
+
         let cids: Vec<Cid> = trailer.iter().map(|block| block.cid).collect();
         let is_leaf = |cid: &Cid| leaves.rows().iter().any(|(leaf, _)| leaf == cid);
         Ok(!cids.iter().any(is_leaf) && backend.found(&cids)?.iter().all(Option::is_none))
+    }
+
+    fn fit_one_pack(&self, files: &[FileBlocks]) -> bool {
+        files.iter().map(FileBlocks::bytes).sum::<u64>() <= self.pack_bytes
+            && files.iter().map(FileBlocks::block_count).sum::<usize>() <= BLOCKS_MAX
+    }
+
+    /// Fills packs in order with `files`, each of which fits one.
+    fn divide_into_packs(&self, files: Vec<FileBlocks>) -> Vec<Vec<FileBlocks>> {
+        let mut packs = Vec::new();
+        let mut open = Vec::new();
+        for file in files {
+            open.push(file);
+            if !self.fit_one_pack(&open) {
+                debug_assert!(open.len() > 1, "a file does not fit a pack");
+                let next = open.split_off(open.len() - 1);
+                packs.push(std::mem::replace(&mut open, next));
+            }
+        }
+        packs.push(open);
+        packs
+    }
+
+    async fn put_without_trailer(&self, backend: &PackBackend, leaves: &Leaves) -> Result<()> {
+        if leaves.bytes() < MIN_PACK_BYTES {
+            return leaves.put_by_parts(backend).await;
+        }
+
+        let longest = leaves.rows().iter().map(|(_, len)| *len).fold(1, u64::max);
+        let most = (self.pack_bytes / longest).max(1) as usize;
+        let count = leaves.bytes().div_ceil(self.pack_bytes) as usize;
+        let per_pack = leaves.rows().len().div_ceil(count).min(most);
+        let pack_of =
+            |rows: &[(Cid, u64)]| vec![FileBlocks { leaves: rows.to_vec(), trailer: Vec::new() }];
+        let packs = leaves.rows().chunks(per_pack).map(pack_of).collect();
+        self.put_packs(backend, leaves, packs).await
+    }
+
+    async fn put_packs(
+        &self,
+        backend: &PackBackend,
+        source: &Leaves,
+        packs: Vec<Vec<FileBlocks>>,
+    ) -> Result<()> {
+        let uploads: Vec<_> =
+            packs.into_iter().map(|files| self.put_pack(backend, source, files)).collect();
+        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await
     }
 
     /// Halves the packs in flight if they would take most of the pooled memory, and again for a
@@ -208,9 +261,8 @@ impl LeafPacks {
     async fn put_pack(
         &self,
         backend: &PackBackend,
-        leaves: &Leaves,
-        rows: &[(Cid, u64)],
-        trailer: &[Block],
+        source: &Leaves,
+        files: Vec<FileBlocks>,
     ) -> Result<()> {
         let _permit = if is_express() {
             None
@@ -222,7 +274,7 @@ impl LeafPacks {
                     .map_err(|_| backend.contended())?,
             )
         };
-        let (name, sealed) = backend.seal_leaves(leaves.with_rows(rows), trailer.to_vec()).await?;
+        let (name, sealed) = backend.seal_files(source.clone(), files).await?;
         backend.upload(&name, &sealed).await?;
 
         if !backend.is_directory() {

@@ -5,6 +5,7 @@ mod golden;
 mod memory_store;
 mod saved_index;
 mod stored_index;
+mod whole_files;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;

@@ -1,0 +1,81 @@
+//! Groups the blocks of an upload by file, so that a file's root is stored right behind its leaves.
+//!
+//! A file is unreadable without its root. If the roots of many files lay side by side, one bad
+//! sector would cost all of those files.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::content::parse_node;
+use crate::types::{Block, Cid};
+
+/// Blocks that link to no other block of the same upload, and that no other one links to. They can
+/// therefore be stored together at any time. Files that share a leaf form one group.
+#[derive(Debug, Clone, Default)]
+pub(super) struct FileBlocks {
+    /// The CID and the length of each large leaf.
+    pub leaves: Vec<(Cid, u64)>,
+    /// The nodes and the small leaves, which follow the large ones in a pack.
+    pub trailer: Vec<Block>,
+}
+
+impl FileBlocks {
+    /// Divides distinct blocks into groups. Both the groups and their blocks keep the given order.
+    ///
+    /// A block whose links cannot be read gets a group without leaves.
+    pub fn group(leaves: &[(Cid, u64)], trailer: &[Block]) -> Vec<Self> {
+        let cids = leaves.iter().map(|(cid, _)| *cid).chain(trailer.iter().map(|block| block.cid));
+        let indices: HashMap<Cid, usize> = cids.zip(0..).collect();
+
+        let mut sets = DisjointSets::new(leaves.len() + trailer.len());
+        for (block, index) in trailer.iter().zip(leaves.len()..) {
+            let Ok(node) = parse_node(&block.cid, &block.data) else { continue };
+            for child in node.children().iter().filter_map(|cid| indices.get(cid)) {
+                sets.join(index, *child);
+            }
+        }
+
+        let mut groups: BTreeMap<usize, Self> = BTreeMap::new();
+        for (index, leaf) in leaves.iter().enumerate() {
+            groups.entry(sets.first_of(index)).or_default().leaves.push(*leaf);
+        }
+        for (block, index) in trailer.iter().zip(leaves.len()..) {
+            groups.entry(sets.first_of(index)).or_default().trailer.push(block.clone());
+        }
+        groups.into_values().collect()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        let leaves: u64 = self.leaves.iter().map(|(_, len)| len).sum();
+        let trailer: u64 = self.trailer.iter().map(|block| block.data.len() as u64).sum();
+        leaves + trailer
+    }
+
+    pub fn block_count(&self) -> usize {
+        self.leaves.len() + self.trailer.len()
+    }
+}
+
+/// A union-find structure. Each index points to an earlier one of its set, or to itself.
+struct DisjointSets(Vec<usize>);
+
+impl DisjointSets {
+    fn new(len: usize) -> Self {
+        Self((0..len).collect())
+    }
+
+    /// Returns the lowest index in the set of `index`.
+    fn first_of(&mut self, mut index: usize) -> usize {
+        while self.0[index] != index {
+            // Skipping a step keeps the paths short.
+            self.0[index] = self.0[self.0[index]];
+            index = self.0[index];
+        }
+        index
+    }
+
+    fn join(&mut self, one: usize, other: usize) {
+        let one = self.first_of(one);
+        let other = self.first_of(other);
+        self.0[one.max(other)] = one.min(other);
+    }
+}
