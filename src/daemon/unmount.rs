@@ -230,7 +230,7 @@ pub(super) fn umount(
             let files = counted(volume.vfs.dirty_files(), "modified file", "modified files");
             if !force {
                 let text = format!(
-                    "cannot commit {files}: {}; free space or remove them, or \
+                    "cannot commit {files}: {}; free space, overwrite or remove them, or \
                      unmount with --force, which discards unsynced data",
                     failure.message
                 );

@@ -118,6 +118,11 @@ impl Failures {
         self.reported = true;
     }
 
+    /// Reports the failures so far to no further handle.
+    pub fn forget(&mut self) {
+        self.last = None;
+    }
+
     pub fn is_unreported(&self) -> bool {
         self.last.is_some() && !self.reported
     }

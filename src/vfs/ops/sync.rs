@@ -165,11 +165,17 @@ impl Syncs {
         before_metadata: &dyn Fn(),
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WriteResult> {
-        self.committer.commit_all()?;
+        // A file that cannot be committed fails only the syncs that include it.
+        let mut failures = self.committer.commit_named_files();
+        self.flusher.persist()?;
+
         let mut worst = WriteResult::TargetAchieved;
         let mut stack = vec![ino];
         let mut done = 0;
         while let Some(at) = stack.pop() {
+            if let Some(error) = failures.remove(&at) {
+                return Err(self.committer.naming_file(at, error));
+            }
             let inode = self.inodes.record(at)?;
             if inode.kind == FileKind::Directory {
                 let mut after = 0;

@@ -198,7 +198,9 @@ impl FileWriter {
         size: u64,
         seen: Option<&AtomicU64>,
     ) -> Result<()> {
-        node.failures.lock().deliver(seen)?;
+        if size > 0 {
+            node.failures.lock().deliver(seen)?;
+        }
         let before = node.row();
         if size < before.size {
             self.restore_points.before_removal(&before);
@@ -212,6 +214,12 @@ impl FileWriter {
         }
         self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
         state.unjournaled_mut().truncated(size);
+
+        // The data whose commit failed is gone. If that failed on every retry, as the edit of a lost
+        // leaf does, the file could otherwise never be overwritten.
+        if size == 0 {
+            node.failures.lock().forget();
+        }
         Ok(())
     }
 

@@ -169,17 +169,37 @@ impl Committer {
         }
     }
 
+    /// Commits every dirty file that has a name. The error is that of the first one that fails.
     pub fn commit_all(&self) -> Result<()> {
-        let mut first = Ok(());
+        match self.commit_named_files().pop_first() {
+            Some((ino, error)) => Err(self.naming_file(ino, error)),
+            None => self.flusher.persist(),
+        }
+    }
+
+    /// Commits every dirty file that has a name, and returns those that failed.
+    pub fn commit_named_files(&self) -> BTreeMap<Ino, VfsError> {
         let named =
             self.nodes.all().into_iter().filter(|node| node.state.read().record().nlink > 0);
-        let waits: Vec<_> = named.map(|node| self.begin_commit(&node)).collect();
-        for wait in waits {
-            let ended = self.replicator.block_on(wait);
-            first = first.and(ended);
+        let waits: Vec<_> = named.map(|node| (node.ino, self.begin_commit(&node))).collect();
+
+        let mut failures = BTreeMap::new();
+        for (ino, wait) in waits {
+            if let Err(error) = self.replicator.block_on(wait) {
+                failures.insert(ino, error);
+            }
         }
-        first?;
-        self.flusher.persist()
+        failures
+    }
+
+    /// Adds a file's path to the failure of its commit, for a caller that did not name that file.
+    pub fn naming_file(&self, ino: Ino, error: VfsError) -> VfsError {
+        match error {
+            VfsError::Latched(errno, text) => {
+                VfsError::Latched(errno, format!("{}: {text}", self.inodes.event_subject(ino)))
+            }
+            other => other,
+        }
     }
 
     fn commit_batch(self: &Arc<Self>, requests: Vec<CommitRequest>) {

@@ -191,6 +191,39 @@ fn damaged_end_of_a_shared_pack_costs_one_photo() {
 }
 
 #[test]
+fn edit_of_a_lost_leaf_is_named_and_can_be_overwritten() {
+    let world = World::mountable();
+    let volume = world.volume(&["disk"], POLICY);
+    let mount = volume.mount();
+    write_photos(&mount, 0..1);
+    mount.umount().ok();
+
+    let segment = world.run_ok("find", &["volume/store/segments", "-name", "*.seg"]);
+    for path in [world.path(segment.trim()), large_files(&world).remove(0)] {
+        fs::File::options().write(true).open(path).unwrap().write_all_at(&[0; 100], 5000).unwrap();
+    }
+
+    // A whole page is written without a look at the rest of its leaf.
+    let mount = volume.mount();
+    let file = fs::File::options().write(true).open(mount.path("0.jpg")).unwrap();
+    file.write_all_at(&[1; 4096], LEAF_BYTES / 2).unwrap();
+    drop(file);
+    write_photos(&mount, 1..2);
+    world.cairn(&["sync", &mount.text("1.jpg")]).ok();
+
+    // Each failure also doubles the delay of the next retry, which then cannot meet the overwrite.
+    for _ in 0..3 {
+        volume.cairn(&["sync"]).fails(1, &["/0.jpg"]);
+        volume.cairn(&["checkpoint", "--now"]).fails(1, &["/0.jpg"]);
+    }
+
+    write_photos(&mount, 0..1);
+    volume.cairn(&["sync"]).ok();
+    assert!(fs::read(mount.path("0.jpg")).unwrap() == photo(0));
+    mount.umount().ok();
+}
+
+#[test]
 fn edit_does_not_carry_local_damage_into_a_new_version() {
     const AT: u64 = 300_000;
     let world = World::mountable();
