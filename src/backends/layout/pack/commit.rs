@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::backend::PackBackend;
-use super::file_blocks::FileBlocks;
+use super::damage::file_blocks::FileBlocks;
 use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Contents, Sealed};
 use super::name::{now, pack_name};

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::backend::PackBackend;
-use super::file_blocks::FileBlocks;
+use super::damage::file_blocks::FileBlocks;
 use super::index::{BlockLocation, Index};
 use super::label::BLOCKS_MAX;
 use super::limits::SIZES;

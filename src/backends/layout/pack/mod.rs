@@ -16,7 +16,6 @@ mod commit;
 mod compact;
 mod damage;
 pub(crate) mod encoded;
-mod file_blocks;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;

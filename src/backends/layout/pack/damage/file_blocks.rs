@@ -11,7 +11,7 @@ use crate::types::{Block, Cid};
 /// Blocks that link to no other block of the same upload, and that no other one links to. They can
 /// therefore be stored together at any time. Files that share a leaf form one group.
 #[derive(Debug, Clone, Default)]
-pub(super) struct FileBlocks {
+pub(in crate::backends::layout::pack) struct FileBlocks {
     /// The CID and the length of each large leaf.
     pub leaves: Vec<(Cid, u64)>,
     /// The nodes and the small leaves, which follow the large ones in a pack.
