@@ -108,6 +108,17 @@ fn metered_audit_samples_leaves_and_finds_loss() {
     assert_eq!(copy_at(&world, &small, "a").1, VerifyMethod::ReadBack);
 }
 
+/// Waits for the end of a sample that has begun. The verifier works in order, so that is when it has
+/// verified a later upload.
+fn finish_sample(world: &mut World, seed: u64) {
+    let later = world.commit(&bytes(seed, 10), &policy(""));
+    world.until_verified(&later, "a");
+
+    // Repaired replicas are verified on the same day.
+    world.until_drained();
+    eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
+}
+
 #[test]
 fn random_sample_is_reverified_daily() {
     let (mut world, places, clock) = world(&[("a", "")]);
@@ -126,23 +137,20 @@ fn random_sample_is_reverified_daily() {
     };
     clock.advance(Duration::from_hours(2));
     eventually("a sample is verified", || seen(&world) >= 2);
-    world.until_drained();
-    eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
+    finish_sample(&mut world, 100);
     assert!(seen(&world) <= 8, "{}", seen(&world));
     let mut all = BTreeSet::new();
-    for _ in 0..6 {
+    for seed in 101..107 {
         clock.advance(DAY);
         let day = clock.now().seconds;
-        let of_day = || {
-            let looked = roots.iter().filter(|root| copy_at(&world, root, "a").2 >= day);
+        let of_day = |world: &World| {
+            let looked = roots.iter().filter(|root| copy_at(world, root, "a").2 >= day);
             looked.copied().collect::<BTreeSet<Cid>>()
         };
-        eventually("a sample is verified each day", || of_day().len() >= 2);
-        // Repaired replicas are verified on the same day.
-        world.until_drained();
-        eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
-        assert!(of_day().len() <= 8, "{}", of_day().len());
-        all.extend(of_day());
+        eventually("a sample is verified each day", || of_day(&world).len() >= 2);
+        finish_sample(&mut world, seed);
+        assert!(of_day(&world).len() <= 8, "{}", of_day(&world).len());
+        all.extend(of_day(&world));
     }
     assert!(all.len() > 8, "the sample varies by day");
 }
