@@ -79,7 +79,7 @@ fn photo_costs_three_flushes_on_a_directory_and_four_locally() {
         flushed.iter().filter(|path| Path::new(path).starts_with(&folder)).count()
     };
 
-    // What is not per photo, such as a new journal segment, stays below one flush for each.
+    // The division drops the fixed costs, such as the flushes of a new journal segment.
     assert_eq!(count(world.path("disk")) / PHOTOS, 3, "{flushed:#?}");
     assert_eq!(count(volume.dir.clone()) / PHOTOS, 4, "{flushed:#?}");
     assert_eq!(large_files(&world).len(), PHOTOS + 1);

@@ -181,7 +181,7 @@ impl LeafPacks {
         }
         self.put_packs(backend, &due, self.divide_into_packs(whole)).await?;
 
-        // What is left are files that need several packs, and small ones.
+        // The remaining files either need several packs or have no large leaf.
         let rows: Vec<_> = rest.iter().flat_map(|file| file.leaves.iter().copied()).collect();
         self.put_without_trailer(backend, &due.with_rows(&rows)).await?;
         let left: HashSet<Cid> =
