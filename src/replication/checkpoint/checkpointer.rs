@@ -8,6 +8,7 @@
 //! The `state` lock is never held across file or backend I/O.
 
 mod acknowledge;
+mod inherited_copies;
 mod peer_state;
 mod peers;
 mod publisher;

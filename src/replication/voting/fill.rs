@@ -39,7 +39,7 @@ impl Fill {
         let shared = &self.replicator.shared;
         if self.has_stale_records {
             shared.namespace.forget_backend(&self.id)?;
-        } else if !self.is_voter {
+        } else {
             self.check_records()?;
         }
         self.checkpointer.serve_backends();
@@ -66,7 +66,7 @@ impl Fill {
     }
 
     /// Deletes the records of the replicas that the store lacks. It may have been wiped while no set
-    /// had its id.
+    /// had its id, or restored from an image, which keeps its id.
     fn check_records(&self) -> Result<()> {
         let shared = &self.replicator.shared;
         let (backend, down) =

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Checkpointer;
 use super::peer_state::{Opening, Peer, ReserveUse};
+use super::{Checkpointer, inherited_copies};
 use crate::backends::wrap::{Reserve, Wrapped};
 use crate::backends::{Backend, BackendSpec, ErrorKind, Topic, kind_named};
 use crate::metadata::EventKind;
@@ -277,6 +277,7 @@ impl<'c> Publisher<'c> {
         let (checkpointer, id) = (self.checkpointer, self.id);
         let (session, volume) = (&checkpointer.session, &checkpointer.options.volume);
         let mut note = BackendNote::load(&checkpointer.namespace, id)?;
+        let is_inherited = note.claim.is_none() && checkpointer.registry.term().get().is_some();
         let claims = session.ownership.claims(id, source)?;
         let mut distrusted = false;
         let must_claim = match session.ownership.state(id, &claims) {
@@ -331,6 +332,8 @@ impl<'c> Publisher<'c> {
             Some("it is at a new address, and may be an incomplete copy")
         } else if last_seen > heads.highest() {
             Some("its newest checkpoint is older than the one last seen there")
+        } else if writable && is_inherited && !diverged && self.has_lost_copies(source, &heads)? {
+            Some("it lacks files that an earlier leader has stored there")
         } else {
             diverged.then_some("it was used by a diverged copy of the volume")
         };
@@ -346,6 +349,15 @@ impl<'c> Publisher<'c> {
         (note.marker, note.unchecked) = (marker, false);
         self.heads = heads;
         self.save(note, tip.as_ref())
+    }
+
+    /// For a backend that a leader sees for the first time. One with the newest checkpoint is no
+    /// older than the records.
+    fn has_lost_copies(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
+        let Checkpointer { namespace, shutdown, .. } = self.checkpointer;
+        let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        Ok(heads.highest() < newest
+            && inherited_copies::has_lost_some(namespace, self.id, source, heads, shutdown)?)
     }
 
     /// Lists the journal. An owner also fences the other streams, and audits its own.

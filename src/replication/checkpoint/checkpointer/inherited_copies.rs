@@ -1,0 +1,50 @@
+//! Checks the replica records that a leader has inherited against a backend that is behind.
+//!
+//! A new leader does not know which checkpoint its predecessor last stored on a backend, so it cannot
+//! tell one that lags from one that was restored from an image. Such an image has every replica that
+//! is older than its newest checkpoint, so only the later ones are looked for.
+
+use crate::backends::Presence;
+use crate::content::is_self_contained;
+use crate::metadata::{CopyRecord, Namespace};
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::history::Heads;
+use crate::runtime::Shutdown;
+use crate::types::{BackendId, Cid};
+
+const PAGE: usize = 1000;
+/// The checkpoint and a record may have their times from the clocks of different leaders.
+const CLOCK_MARGIN_S: i64 = 600;
+
+/// Returns whether a backend whose newest checkpoint is in `heads` lacks a replica that is recorded.
+pub(super) fn has_lost_some(
+    namespace: &Namespace,
+    id: &BackendId,
+    source: &Source<'_>,
+    heads: &Heads,
+    shutdown: &Shutdown,
+) -> Result<bool> {
+    let written = heads.newest.as_ref().map_or(i64::MIN, |head| head.manifest.created.seconds);
+    let since = written.saturating_sub(CLOCK_MARGIN_S);
+    let is_recent = |copy: &CopyRecord| copy.backend == *id && copy.at.seconds >= since;
+
+    let mut after = None;
+    while !shutdown.is_triggered() {
+        let mut page = namespace.contents_page(after.as_ref(), PAGE)?;
+        let Some((last, _)) = page.last() else { return Ok(false) };
+        after = Some(*last);
+
+        page.retain(|(root, record)| {
+            record.refs > 0 && !is_self_contained(root) && record.good_copies().any(is_recent)
+        });
+        // A root is stored after its descendants.
+        let roots: Vec<Cid> = page.into_iter().map(|(root, _)| root).collect();
+        if !roots.is_empty()
+            && source.call(source.backend.presence(&roots))?.contains(&Presence::Absent)
+        {
+            return Ok(true);
+        }
+    }
+    Err(ReplicationError::ShuttingDown)
+}
