@@ -106,7 +106,9 @@ pub(crate) use self::recovery::rollback::{
     ContentName, may_be_acknowledged, names_of_contents, remove_unsent, restore_fallback,
 };
 pub use self::recovery::rollback::{NamedFiles, Unsent};
-pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover, read_newest_manifest};
+pub(crate) use self::recovery::survey::{
+    Reading, Survey, Surveyed, Takeover, read_newest_manifest,
+};
 pub use self::replicator::{Progress, Replicator};
 pub(crate) use self::report::copy_states::CopyStates;
 pub use self::report::explain::{ExplainedPlace, ExplainedWait, Explanation};

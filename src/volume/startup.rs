@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::backend::aliases;
-use super::backend::connect::{PACK_INDEX_DIR, open_backend_with};
+use super::backend::connect::{OPEN_DEADLINE, PACK_INDEX_DIR, open_backend_within};
 use super::conflicts;
 use super::follow::election;
 use super::follow::settings::adopt_settings;
@@ -26,8 +26,8 @@ use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Name
 use crate::replication::voting::Election;
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
-    Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Scope,
-    Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error, standing,
+    Ownership, PATCH_FILE, Poll, Reading, Registry, Relation, ReplicationError, SavedPatches,
+    Scope, Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
@@ -133,7 +133,8 @@ pub(crate) struct Started {
     pub namespace: Arc<Namespace>,
     pub backends: Vec<Attached>,
     pub session: Session,
-    /// Some backend that opened did not answer the survey.
+    /// Some backend did not answer the survey, or has held up the takeover, so the session does not
+    /// wait until it is reconciled.
     pub slow: bool,
     /// The tree's follower. In a session that writes, it has just ended.
     pub follower: Option<Arc<Follower>>,
@@ -183,7 +184,7 @@ impl Startup<'_> {
                 !self.fetch_staged_patches(&namespace, &history, backends.len(), survey)?;
             return Ok(Started { namespace, backends, session, slow: false, follower: None });
         }
-        let mut survey = Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
+        let mut survey = self.first_survey(&reachable);
         if self.options.intent.writes()
             && let Some(election) =
                 self.take_ownership(&mut survey, &mut session, &namespace, &backends)?
@@ -225,6 +226,26 @@ impl Startup<'_> {
         Ok(Started { namespace, backends, session, slow, follower: None })
     }
 
+    fn is_elected(&self) -> bool {
+        self.options.node.as_ref().is_some_and(|node| node.epoch.is_some())
+    }
+
+    /// An elected node needs only the claims, because it reads the rest once it has fenced the backends.
+    fn first_survey(&self, backends: &[(BackendId, Arc<dyn Backend>)]) -> Survey {
+        let volume = self.identity.id;
+        if self.is_elected() {
+            Survey::run_until_silent(
+                volume,
+                backends,
+                self.bridge,
+                SURVEY_DEADLINE,
+                Reading::Claims,
+            )
+        } else {
+            Survey::run(volume, backends, self.bridge, SURVEY_DEADLINE)
+        }
+    }
+
     /// Starts a session on a follower's tree. One that writes makes it a writer's tree.
     fn run_follower(&self, config: &Config, namespace: Arc<Namespace>) -> Result<Started> {
         let writes = self.options.intent.writes();
@@ -246,6 +267,7 @@ impl Startup<'_> {
         };
         let mut session = self.session(config, &namespace)?;
         let mut backends = self.attach_backends(&namespace)?;
+        let start = Instant::now();
         if writes {
             let reader = running.map(|(_, vfs)| vfs.base.following.as_ref() as &dyn TreeReader);
             // A backend that the last checkpoint adds may hold still newer changes.
@@ -255,7 +277,8 @@ impl Startup<'_> {
         } else {
             self.registry.set_following();
         }
-        Ok(Started { namespace, backends, session, slow: false, follower: Some(follower) })
+        let slow = self.is_elected() && start.elapsed() >= SURVEY_DEADLINE;
+        Ok(Started { namespace, backends, session, slow, follower: Some(follower) })
     }
 
     /// Fences the previous writer, applies all that it left, and ends following. Returns `false`
@@ -267,8 +290,8 @@ impl Startup<'_> {
         namespace: &Namespace,
         backends: &[Attached],
     ) -> Result<bool> {
-        let (volume, bridge) = (self.identity.id, self.bridge);
-        let mut survey = Survey::run(volume, &reachable(backends), bridge, SURVEY_DEADLINE);
+        let bridge = self.bridge;
+        let mut survey = self.first_survey(&reachable(backends));
         let election = self.take_ownership(&mut survey, session, namespace, backends)?;
         let (sources, scope) = match &election {
             Some(election) => (survey.only(&election.sources()).opened(), Scope::InSync),
@@ -374,6 +397,9 @@ impl Startup<'_> {
                     || (node.handover.is_none() && node_of(&spec.url).is_some())
             })
         };
+        // Without voters, an election fails if it gives up on any backend.
+        let needs_all = self.is_elected() && !self.registry.voting.has_voters();
+        let silence = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
         let attach = |spec: &BackendSpec| {
             let record = known.get(&spec.id).cloned().unwrap_or_default();
             if is_deferred(spec) {
@@ -382,11 +408,13 @@ impl Startup<'_> {
             }
             let writes = self.options.intent.writes() && !record.read_only;
             let as_opened = if writes { spec.clone() } else { spec.read_only() };
-            let opened = open_backend_with(
+            let opened = open_backend_within(
                 &as_opened,
-                (&indexes, keys.clone()),
+                &indexes,
+                keys.clone(),
                 self.mode.mountpoint.as_deref(),
                 false,
+                silence,
             )?;
             let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;

@@ -21,7 +21,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Covers a handover, and the wait for the successor.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(3);
-/// How long a successor may take to become writable.
+/// How long a successor may take to be elected. Its takeover ends when a backend falls silent.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -144,7 +144,10 @@ impl Node {
             if let (NodeState::Leader, Some(epoch)) = (node.state, node.epoch) {
                 return Ok(Promoted { leader: node.id, epoch });
             }
-            if start.elapsed() >= PROMOTION_TIMEOUT {
+            let is_taking_over = self.valid_lease().is_some()
+                && self.view().is_led_by(&peer.id)
+                && node.state != NodeState::Unreachable;
+            if start.elapsed() >= PROMOTION_TIMEOUT && !is_taking_over {
                 let cause = node.problem.map(|text| format!(": {text}")).unwrap_or_default();
                 return Err(busy(format!(
                     "node \"{}\" has not become the leader{cause}\nhint: see `cairn cluster status`",

@@ -214,12 +214,17 @@ impl Ownership {
     }
 
     /// Claims a backend above the `listed` claims, and removes those.
+    pub fn acquire(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<()> {
+        self.remove_lower(source, &self.claim(id, source, listed)?)
+    }
+
+    /// Claims a backend above the `listed` claims. Returns the claims that it has afterwards.
     ///
     /// # Errors
     /// `Fenced` if another session claimed it at the same time and won. If a first claim is below
     /// that of a session that has ended, `listed` was wrong: the claim is withdrawn, and the error
     /// is transient.
-    pub fn acquire(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<()> {
+    pub fn claim(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<Claims> {
         // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
         let renewed = self.held.lock().get(id).map(|held| held.epoch);
         let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
@@ -240,7 +245,11 @@ impl Ownership {
             let text = format!("{} listed its claims inconsistently", source.backend.location());
             return Err(BackendError::new(ErrorKind::NotFound, text).into());
         }
-        let claims = self.require_held(id, source, claims)?;
+        self.require_held(id, source, claims)
+    }
+
+    /// Removes all of `claims` but the highest, which is this session's.
+    pub fn remove_lower(&self, source: &Source<'_>, claims: &Claims) -> Result<()> {
         for old in claims.all.iter().rev().skip(1) {
             let name = claim_name(&self.volume, old.epoch, &old.session);
             source.discard_name(&name)?;

@@ -4,20 +4,50 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::Backend;
+use async_trait::async_trait;
+
+use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
+use crate::backends::{Backend, BackendError};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
-    Head, Heads, LocalHistory, Version, manifest_names, manifest_prefix,
+    Head, Heads, LocalHistory, Tombstone, Version, manifest_names, manifest_prefix,
 };
 use crate::replication::journal::reader::JournalCopy;
-use crate::replication::journal::segments;
-use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
-use crate::runtime::progress::unless_stalled_blocking;
-use crate::runtime::{Bridge, Shutdown, in_parallel};
+use crate::replication::journal::segments::{self, Segment};
+use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership, claim_prefix};
+use crate::runtime::progress::{self, unless_stalled_blocking};
+use crate::runtime::{Bridge, Shutdown, in_parallel, side_by_side};
 use crate::types::{BackendId, Cid, VolumeId};
 
 const JOURNAL_ATTEMPTS: usize = 4;
+
+/// What a cluster's node reads from each backend. An election waits for all of them, so it pays for
+/// every round trip to the slowest.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Reading {
+    /// The claims and the tombstone, but no head. It takes one round trip.
+    Claims,
+    /// Everything, in an order that is right while an owner writes.
+    Everything,
+    /// Everything at once, from a backend that is fenced and no longer changes.
+    Fenced,
+}
+
+/// Counts each response as progress, so that a series of slow calls is not taken for silence.
+struct ReportResponses;
+
+#[async_trait]
+impl Around for ReportResponses {
+    async fn around<T: Send + 'static>(
+        &self,
+        _: Operation,
+        _: u64,
+        attempt: Attempt<'_, T>,
+    ) -> Result<T, BackendError> {
+        attempt().await.inspect(|_| progress::report())
+    }
+}
 
 /// The volume's claims and heads on one backend.
 #[derive(Clone)]
@@ -39,14 +69,52 @@ impl Surveyed {
     ) -> Result<Self> {
         let source = Source { backend: &backend, bridge };
         let (claims, heads) = (Claims::read(&source, &volume)?, Heads::read(&source, &volume)?);
-        let mut last_record = None;
-        if let Some(stream) = heads.newest.as_ref().map(|head| head.manifest.writer.stream()) {
-            let sequence =
-                segments::last_record(&source, &segments::list(&source, volume)?, stream)?;
-            last_record = (sequence > 0).then(|| Version { writer: stream.to_string(), sequence });
-        }
+        let last_record = last_record(&source, &heads, || segments::list(&source, volume))?;
         Ok(Self { id, backend, claims, heads, last_record })
     }
+
+    fn read_claims(
+        id: BackendId,
+        backend: Arc<dyn Backend>,
+        volume: VolumeId,
+        bridge: &Bridge,
+    ) -> Result<Self> {
+        let source = Source { backend: &backend, bridge };
+        let (claims, names) =
+            source.names_of_both(&claim_prefix(&volume), &manifest_prefix(&volume))?;
+        let tombstone = Tombstone::read(&source, &volume, &names)?;
+
+        let heads = Heads { tombstone, ..Heads::default() };
+        Ok(Self { id, backend, claims: Claims::parse(&volume, claims), heads, last_record: None })
+    }
+
+    fn read_fenced(
+        id: BackendId,
+        backend: Arc<dyn Backend>,
+        volume: VolumeId,
+        bridge: &Bridge,
+    ) -> Result<Self> {
+        let source = Source { backend: &backend, bridge };
+        let list = || (Claims::read(&source, &volume), segments::list(&source, volume));
+        let (heads, (claims, journal)) =
+            side_by_side(|| Heads::read(&source, &volume), progress::inherit(list))?;
+
+        let heads = heads?;
+        let last_record = last_record(&source, &heads, || journal)?;
+        Ok(Self { id, backend, claims: claims?, heads, last_record })
+    }
+}
+
+/// Returns the last record in the stream of the newest head, among the segments that `list` returns.
+fn last_record(
+    source: &Source<'_>,
+    heads: &Heads,
+    list: impl FnOnce() -> Result<Vec<Segment>>,
+) -> Result<Option<Version>> {
+    let Some(head) = &heads.newest else { return Ok(None) };
+    let stream = head.manifest.writer.stream();
+    let sequence = segments::last_record(source, &list()?, stream)?;
+    Ok((sequence > 0).then(|| Version { writer: stream.to_string(), sequence }))
 }
 
 /// Reads the newest manifest that a backend's names point to. Unlike a recovery, it does not fall
@@ -80,10 +148,44 @@ impl Survey {
         bridge: &Bridge,
         deadline: Duration,
     ) -> Self {
+        Self::run_with(volume, backends, bridge, deadline, Surveyed::read)
+    }
+
+    /// Like [`Survey::run`], but skips a slow backend only if it sends no response for `silence`.
+    pub fn run_until_silent(
+        volume: VolumeId,
+        backends: &[(BackendId, Arc<dyn Backend>)],
+        bridge: &Bridge,
+        silence: Duration,
+        reading: Reading,
+    ) -> Self {
+        let read = match reading {
+            Reading::Claims => Surveyed::read_claims,
+            Reading::Everything => Surveyed::read,
+            Reading::Fenced => Surveyed::read_fenced,
+        };
+        let read_reporting = move |id, backend: Arc<dyn Backend>, volume, bridge: &Bridge| {
+            let reporting = Wrapped::new(Arc::clone(&backend), ReportResponses);
+            Ok(Surveyed { backend, ..read(id, Arc::new(reporting), volume, bridge)? })
+        };
+        Self::run_with(volume, backends, bridge, silence, read_reporting)
+    }
+
+    fn run_with<R>(
+        volume: VolumeId,
+        backends: &[(BackendId, Arc<dyn Backend>)],
+        bridge: &Bridge,
+        deadline: Duration,
+        read: R,
+    ) -> Self
+    where
+        R: Fn(BackendId, Arc<dyn Backend>, VolumeId, &Bridge) -> Result<Surveyed>,
+        R: Copy + Send + Sync + 'static,
+    {
         let survey = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
             let (id, backend, bridge) = (id.clone(), Arc::clone(backend), bridge.clone());
             let name = id.clone();
-            let read = move || Surveyed::read(id, backend, volume, &bridge);
+            let read = move || read(id, backend, volume, &bridge);
             let error = match unless_stalled_blocking(deadline, read) {
                 Ok(Some(Ok(surveyed))) => return Some(surveyed),
                 Ok(Some(Err(error))) => error.to_string(),
@@ -233,15 +335,21 @@ impl Survey {
         writable.retain(|one| !one.backend.capabilities().read_only);
         let fenced = in_parallel(&writable, |one| self.claim_and_fence(ownership, one));
         fenced.into_iter().collect::<Result<(), _>>()?;
-        *self = Self::run(self.volume, &self.opened(), &self.bridge, deadline);
+
+        let backends = self.opened();
+        *self =
+            Self::run_until_silent(self.volume, &backends, &self.bridge, deadline, Reading::Fenced);
         Ok(())
     }
 
     fn claim_and_fence(&self, ownership: &Ownership, one: &Surveyed) -> Result<()> {
         let source = self.source(one);
-        ownership.acquire(&one.id, &source, &one.claims)?;
+        let claims = ownership.claim(&one.id, &source, &one.claims)?;
+
         let verify = || ownership.verify(&one.id, &source).map(drop);
-        segments::fence_others(&source, (self.volume, None), &verify).map(drop)
+        let fence = || segments::fence_others(&source, (self.volume, None), &verify);
+        let (fenced, removed) = side_by_side(fence, || ownership.remove_lower(&source, &claims))?;
+        fenced.and(removed)
     }
 
     /// Returns the survey of some of the backends.

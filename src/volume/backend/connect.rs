@@ -11,7 +11,7 @@ use crate::runtime::progress::unless_stalled_blocking;
 use crate::types::error::{Result, failed, usage};
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
-const OPEN_DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a reader's call may make no progress.
 const READER_DEADLINE: Duration = Duration::from_mins(2);
@@ -69,8 +69,20 @@ pub(crate) fn open_backend_with(
     mountpoint: Option<&Path>,
     create: bool,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
+    open_backend_within(spec, volume, keys, mountpoint, create, OPEN_DEADLINE)
+}
+
+/// Like [`open_backend_with`], with a choice of how long the backend may be silent.
+pub(crate) fn open_backend_within(
+    spec: &BackendSpec,
+    volume: &Path,
+    keys: KeyStore,
+    mountpoint: Option<&Path>,
+    create: bool,
+    silence: Duration,
+) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
-    let deadline = spec.open_deadline(OPEN_DEADLINE, create);
+    let deadline = spec.open_deadline(silence, create);
     let (wanted, volume) = (spec.clone(), volume.to_owned());
     let mountpoint = mountpoint.map(Path::to_owned);
     let work = move || {

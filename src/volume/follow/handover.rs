@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::election::{require_backends, require_quorum};
 use crate::backends::{Backend, BackendSpec, wrap};
 use crate::replication::voting::Ballot;
-use crate::replication::{Follower, Relation, Survey, preserve, standing};
+use crate::replication::{Follower, Reading, Relation, Survey, preserve, standing};
 use crate::runtime::Worker;
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{BackendId, counted};
@@ -68,7 +68,7 @@ impl Volume {
     }
 
     /// Surveys the backends, and adds those that the tombstones of removed ones name.
-    fn survey(&self, force: bool) -> Result<Survey> {
+    fn survey(&self, force: bool, reading: Reading) -> Result<Survey> {
         let specs = self.registry.specs();
         let dispensable = self.dispensable_backends(force);
         let mut backends = self.registry.reachable();
@@ -76,7 +76,13 @@ impl Volume {
         if self.registry.voting.has_voters() {
             self.registry.voting.liveness.impatient(&mut backends);
         }
-        let mut survey = Survey::run(self.identity.id, &backends, &self.bridge, SURVEY_DEADLINE);
+        let mut survey = Survey::run_until_silent(
+            self.identity.id,
+            &backends,
+            &self.bridge,
+            SURVEY_DEADLINE,
+            reading,
+        );
         for one in survey.backends.iter().filter(|_| self.registry.is_passive()) {
             one.heads.tombstone.iter().try_for_each(|found| self.leave_removed(&one.id, found))?;
         }
@@ -92,7 +98,7 @@ impl Volume {
     /// # Errors
     /// `Degraded` if this node could not lead, because a backend is unreachable.
     pub(crate) fn check_backends(&self, force: bool) -> Result<u64> {
-        let survey = self.survey(force)?;
+        let survey = self.survey(force, Reading::Claims)?;
         let ballot = Ballot::read(&survey, &self.registry.voting);
         require_quorum(&ballot, &survey, &self.registry.specs(), force).map_err(|failure| {
             let statuses = self.registry.statuses().into_iter();
@@ -108,7 +114,7 @@ impl Volume {
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
     pub(crate) fn compare_standby(&self) -> Result<Standing> {
-        let mut survey = self.survey(false)?;
+        let mut survey = self.survey(false, Reading::Everything)?;
         if let Some(election) = Ballot::read(&survey, &self.registry.voting)
             .election()
             .filter(|one| !one.sources().is_empty())
