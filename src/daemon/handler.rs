@@ -10,6 +10,7 @@ use super::cluster::forward::UploadTarget;
 use super::cluster::node::Node;
 use super::placement::{
     Placement, adds_contents, changes_tree, describes_file, exports_files, placement,
+    runs_local_schedule,
 };
 use super::state::DaemonState;
 use crate::admin::files::access::may_reach;
@@ -56,10 +57,11 @@ impl DaemonState {
 
     /// Runs a request here, or on the leader of the cluster.
     fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
-        let placement = placement(message);
+        let is_local_run = runs_local_schedule(&*self.volume()?, message)?;
+        let placement = if is_local_run { Placement::Here } else { placement(message) };
         let shows_leader = self.node().is_some_and(|node| node.forwards_writes());
         if shows_leader
-            && exports_files(message)
+            && (exports_files(message) || is_local_run)
             && let Some(node) = self.forwarder(message.name())?
         {
             node.request_publication()?;
@@ -144,6 +146,9 @@ impl DaemonState {
         let changes = || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
         if response.is_ok() && self.node().is_some() && changes() {
             let volume = self.volume()?;
+            if runs_local_schedule(&volume, message)? {
+                return response;
+            }
             if adds_contents(message) {
                 await_backlog(&volume.replicator).map_err(|error| {
                     failed(error).after("the change is made, but a failover could undo it")

@@ -1,7 +1,11 @@
 //! Decides which machine runs a request that reaches a follower or a cluster's node.
 
 use crate::admin::dispatch::writes;
-use crate::protocol::request::Message;
+use crate::admin::schedule::manage::is_bound_to_machine;
+use crate::protocol::operations::schedule::RunSchedule;
+use crate::protocol::request::{Message, Request};
+use crate::types::error::Result;
+use crate::volume::Volume;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Placement {
@@ -41,6 +45,15 @@ pub(super) fn placement(message: &Message) -> Placement {
         | "policy_set" => Placement::LeaderIfAny,
         _ => Placement::Here,
     }
+}
+
+/// Returns whether a request runs a schedule whose target is a directory of one machine. Whatever
+/// [`placement`] says, it stays here.
+pub(super) fn runs_local_schedule(volume: &Volume, message: &Message) -> Result<bool> {
+    if message.name() != RunSchedule::NAME {
+        return Ok(false);
+    }
+    is_bound_to_machine(volume, &message.decode::<RunSchedule>()?.name)
 }
 
 /// Returns whether a request lists the CIDs in the tree, or copies file data by them.

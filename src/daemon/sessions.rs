@@ -36,7 +36,8 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
     Hooks::start(volume).map_err(no_thread)?;
     // Read-only mounts need eviction too, because reads fill the cache.
     eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
-    if !volume.vfs.is_read_only() && !volume.vfs.base.access.is_frozen() {
+    let is_writer = !volume.vfs.is_read_only() && !volume.vfs.base.access.is_frozen();
+    if is_writer {
         Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
         MigrationWorker::new(volume).start().map_err(no_thread)?;
         backend_gc::start(volume).map_err(no_thread)?;
@@ -53,8 +54,11 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
         RestorePointKeeper::new(volume)
             .start(&volume.vfs, mountpoint.clone())
             .map_err(no_thread)?;
+    }
+    // A machine looks after its own backup targets, whichever machine writes.
+    if is_writer || volume.follower.is_some() || volume.registry.peers().is_some() {
         LockedTargets::start_renewing(volume).map_err(no_thread)?;
-        Scheduler::start(volume, mountpoint).map_err(no_thread)?;
+        Scheduler::start(volume, mountpoint, is_writer).map_err(no_thread)?;
     }
     Ok(())
 }

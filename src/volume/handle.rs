@@ -29,7 +29,7 @@ pub struct Volume {
     pub(crate) upkeep: Arc<RwLock<Upkeep>>,
     pub(crate) hooks: Arc<ActiveHooks>,
     pub(crate) restore_points: RestorePointsConfig,
-    pub(crate) schedule_log: ScheduleLog,
+    pub(crate) schedule_log: Arc<ScheduleLog>,
     pub(crate) memory: MemoryPlan,
     pub(crate) bridge: Bridge,
     pub(crate) clock: Arc<dyn Clock>,

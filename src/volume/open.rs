@@ -152,7 +152,10 @@ impl Volume {
             policy: RwLock::new(config.policy()),
             config,
             restore_points,
-            schedule_log: ScheduleLog::open(dir),
+            schedule_log: start.handover().map_or_else(
+                || Arc::new(ScheduleLog::open(dir)),
+                |open| Arc::clone(&open.schedule_log),
+            ),
             memory,
             bridge,
             clock,

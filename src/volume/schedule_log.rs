@@ -24,6 +24,21 @@ const MIN_LATENESS: Duration = Duration::from_mins(1);
 
 /// The subject of a schedule's alarms is this, followed by its name.
 pub(crate) const ALARM_PREFIX: &str = "schedule:";
+/// For a schedule of another node, this and the node's name follow. Neither name can contain it.
+pub(crate) const NODE_SEPARATOR: char = '@';
+
+/// What a node tells the others about a schedule that only it can run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Deadline {
+    pub name: String,
+    pub task: ScheduleTask,
+    /// When the next successful run is due.
+    pub due: Timestamp,
+    pub overdue_after: Timestamp,
+}
+
+/// By the name of the node.
+pub(crate) type RemoteDeadlines = BTreeMap<String, Vec<Deadline>>;
 
 /// The stored state of one schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +61,10 @@ pub(crate) struct ScheduleRecord {
 fn later(time: Timestamp, by: Duration) -> Timestamp {
     let seconds = time.seconds.saturating_add(by.as_secs().try_into().unwrap_or(i64::MAX));
     Timestamp { seconds, nanoseconds: 0 }
+}
+
+fn overdue_after(due: Timestamp, timing: Timing) -> Timestamp {
+    later(due, timing.every.max(MIN_LATENESS))
 }
 
 impl ScheduleRecord {
@@ -82,7 +101,13 @@ impl ScheduleRecord {
     /// Returns the time since which a successful run is lacking, once that exceeds the interval.
     pub fn overdue(&self, task: ScheduleTask, timing: Timing, now: Timestamp) -> Option<Timestamp> {
         let due = self.due(task, timing, &TimeZone::system());
-        (now.seconds > later(due, timing.every.max(MIN_LATENESS)).seconds).then_some(due)
+        (now.seconds > overdue_after(due, timing).seconds).then_some(due)
+    }
+
+    pub fn deadline(&self, spec: &ScheduleSpec, timing: Timing) -> Deadline {
+        let due = self.due(spec.task, timing, &TimeZone::system());
+        let name = spec.name.clone();
+        Deadline { name, task: spec.task, due, overdue_after: overdue_after(due, timing) }
     }
 
     /// Returns the last run, unless that succeeded. Interruptions do not count.
@@ -112,10 +137,12 @@ impl ScheduleRecord {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Stored {
     format: u32,
     schedules: BTreeMap<String, ScheduleRecord>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    remote: RemoteDeadlines,
 }
 
 /// A run in progress, and the target that it uses.
@@ -124,10 +151,12 @@ pub(crate) struct ActiveRun {
     pub progress: RunProgress,
 }
 
-/// The state of a volume's schedules.
+/// The state of a volume's schedules. The sessions of a cluster's node share it.
 pub(crate) struct ScheduleLog {
     path: PathBuf,
     records: Mutex<BTreeMap<String, ScheduleRecord>>,
+    /// Locked after `records`.
+    remote: Mutex<RemoteDeadlines>,
     /// By schedule name.
     pub active: Mutex<BTreeMap<String, ActiveRun>>,
 }
@@ -136,15 +165,16 @@ impl ScheduleLog {
     /// Loads the run history. If the file is missing or unreadable, the history starts empty.
     pub fn open(volume: &Path) -> Self {
         let path = volume.join("schedules.json");
-        let read = std::fs::read(&path)
-            .and_then(|json| Ok(serde_json::from_slice::<Stored>(&json)?.schedules));
-        let records = read.unwrap_or_else(|error| {
+        let read =
+            std::fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<Stored>(&json)?));
+        let stored = read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, "cannot read schedules.json; the schedules' history is lost");
             }
-            BTreeMap::new()
+            Stored::default()
         });
-        Self { path, records: Mutex::new(records), active: Mutex::default() }
+        let records = Mutex::new(stored.schedules);
+        Self { path, records, remote: Mutex::new(stored.remote), active: Mutex::default() }
     }
 
     /// Changes the record of a schedule, and stores it if `change` returns true. A schedule that is
@@ -205,6 +235,33 @@ impl ScheduleLog {
         }
     }
 
+    /// Returns the schedules of the other nodes, as they have last reported them.
+    pub fn remote(&self) -> RemoteDeadlines {
+        self.remote.lock().clone()
+    }
+
+    /// Returns another node that has a schedule of its own with this name.
+    pub fn node_with(&self, name: &str) -> Option<String> {
+        let remote = self.remote.lock();
+        let found = remote.iter().find(|(_, all)| all.iter().any(|one| one.name == name));
+        found.map(|(node, _)| node.clone())
+    }
+
+    /// Changes the schedules of the other nodes. Returns whether they differ now.
+    pub fn update_remote(&self, change: impl FnOnce(&mut RemoteDeadlines)) -> bool {
+        let records = self.records.lock();
+        let mut remote = self.remote();
+        change(&mut remote);
+        remote.retain(|_, deadlines| !deadlines.is_empty());
+        if remote == *self.remote.lock() {
+            return false;
+        }
+
+        *self.remote.lock() = remote;
+        self.store(&records);
+        true
+    }
+
     /// Drops the records of schedules other than `specs`.
     pub fn retain(&self, specs: &[ScheduleSpec]) {
         let mut records = self.records.lock();
@@ -227,7 +284,8 @@ impl ScheduleLog {
     /// A failure is only logged: schedules must keep running on a full disk, and at worst a run is
     /// repeated after the next mount.
     fn store(&self, records: &BTreeMap<String, ScheduleRecord>) {
-        let json = serde_json::to_vec(&Stored { format: FORMAT, schedules: records.clone() });
+        let stored = Stored { format: FORMAT, schedules: records.clone(), remote: self.remote() };
+        let json = serde_json::to_vec(&stored);
         if let Err(error) =
             json.map_err(io::Error::from).and_then(|j| replace_file(&self.path, &j, 0o600))
         {

@@ -14,6 +14,7 @@ use super::follow::settings::adopt_settings;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
+use super::schedule_log::ScheduleLog;
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::journal::vote::InSyncSet;
@@ -66,6 +67,8 @@ pub(crate) struct Handover {
     pub namespace: Arc<Namespace>,
     pub store: Arc<LocalStore>,
     pub lock: Arc<Lock>,
+    /// A run may outlast the session that has started it.
+    pub schedule_log: Arc<ScheduleLog>,
     pub bridge: Bridge,
     /// Whether the old session uses the spare pack indexes. The next one uses the others.
     pub uses_spare_indexes: bool,

@@ -14,10 +14,11 @@ use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
     Schedules, SetSchedule,
 };
-use crate::types::FileKind;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use crate::types::{FileKind, printable};
 use crate::volume::lookup::resolve;
-use crate::volume::record_event;
+use crate::volume::settings::shared::is_shared;
+use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ListSchedules>(),
@@ -141,16 +142,32 @@ impl Operation for RemoveSchedule {
     }
 }
 
+/// Returns whether the schedule `name` is bound to one machine, so that the leader has no part in it.
+pub(crate) fn is_bound_to_machine(volume: &Volume, name: &str) -> Result<bool> {
+    Ok(match find_schedule(&settings(volume)?, name) {
+        Ok(spec) => !is_shared(spec),
+        Err(_) => volume.schedule_log.node_with(name.trim()).is_some(),
+    })
+}
+
 impl Operation for RunSchedule {
     fn run(self, context: Context<'_>) -> Result<ScheduleRun> {
         let Context { volume, mountpoint, client, progress, .. } = context;
         let settings = settings(volume)?;
-        let permit =
-            Permit::acquire(volume, find_schedule(&settings, &self.name)?).map_err(|name| {
-                busy(format!(
-                    "schedule `{name}` is running\nhint: `cairn schedule ls` shows its progress"
-                ))
-            })?;
+        let spec = find_schedule(&settings, &self.name).map_err(|error| {
+            match volume.schedule_log.node_with(self.name.trim()) {
+                Some(node) => error.with_hint(format!(
+                    "node \"{}\" has this schedule and its target; run it there",
+                    printable(&node)
+                )),
+                None => error,
+            }
+        })?;
+        let permit = Permit::acquire(volume, spec).map_err(|name| {
+            busy(format!(
+                "schedule `{name}` is running\nhint: `cairn schedule ls` shows its progress"
+            ))
+        })?;
         permit.run(mountpoint, client, progress)
     }
 }

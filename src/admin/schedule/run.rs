@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 use super::tasks::{Done, perform};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::target::Job;
-use crate::archive::backup::schedule::ScheduleSpec;
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
 use crate::replication::AlarmKind;
 use crate::types::error::{ErrorCode, Result, usage};
 use crate::types::input::time::{local_time, rfc3339};
+use crate::types::{Timestamp, printable};
 use crate::volume::Volume;
-use crate::volume::schedule_log::{ALARM_PREFIX, ActiveRun, ScheduleRecord};
+use crate::volume::schedule_log::{ALARM_PREFIX, ActiveRun, NODE_SEPARATOR, ScheduleRecord};
 
 /// The right to run a schedule. One run at a time uses a schedule or a target.
 pub(super) struct Permit {
@@ -72,6 +73,8 @@ impl Permit {
         let result = match &performed {
             Ok(()) if done.is_skipped => RunResult::Skipped,
             Ok(()) => RunResult::Ok,
+            // A replaced session fails its reads, and the next one repeats the run.
+            Err(_) if volume.shutdown.is_triggered() => RunResult::Interrupted,
             Err(failure) if failure.code == ErrorCode::Damaged => RunResult::Damaged,
             Err(_) if is_interrupted() => RunResult::Interrupted,
             Err(_) => RunResult::Failed,
@@ -94,7 +97,7 @@ impl Permit {
             // A daemon saves no skipped run by itself, so that an unused disk can sleep.
             ((), result != RunResult::Skipped || had_failed || !volume.is_served())
         });
-        if volume.is_served() {
+        if volume.is_served() && !volume.shutdown.is_triggered() {
             update_alarms(volume, spec)?;
         }
         performed.map(|()| run)
@@ -122,10 +125,43 @@ fn problem(
         return Ok(Some(Problem { kind, text, is_delay: false }));
     }
     Ok(record.overdue(spec.task, timing, volume.clock.now()).map(|due| {
-        let due = local_time(&rfc3339(due));
-        let text = format!("the {task} schedule \"{}\" is overdue since {due}", spec.name);
+        let text = describe_delay(spec.task, &spec.name, due);
         Problem { kind: AlarmKind::BelowMin, text, is_delay: true }
     }))
+}
+
+fn describe_delay(task: ScheduleTask, name: &str, due: Timestamp) -> String {
+    let due = local_time(&rfc3339(due));
+    format!("the {} schedule \"{name}\" is overdue since {due}", task.as_str())
+}
+
+/// Raises or clears the alarms of the schedules that only another node can run. That node may be down.
+pub(super) fn update_remote_alarms(volume: &Volume) {
+    let now = volume.clock.now();
+    let wait = Duration::from_secs(volume.config.events.alarm_after_s);
+    let mut subjects = Vec::new();
+    for (node, deadlines) in volume.schedule_log.remote() {
+        let node = printable(&node);
+        for deadline in deadlines {
+            let name = printable(&deadline.name);
+            let cause = (now.seconds > deadline.overdue_after.seconds).then(|| {
+                format!(
+                    "on node \"{node}\", {}",
+                    describe_delay(deadline.task, &name, deadline.due)
+                )
+            });
+            let subject = format!("{ALARM_PREFIX}{name}{NODE_SEPARATOR}{node}");
+            volume.events.observe(AlarmKind::BelowMin, &subject, cause.as_deref(), wait);
+            subjects.push(subject);
+        }
+    }
+
+    for alarm in volume.events.alarms() {
+        let name = alarm.subject.strip_prefix(ALARM_PREFIX).unwrap_or_default();
+        if name.contains(NODE_SEPARATOR) && !subjects.contains(&alarm.subject) {
+            volume.events.clear(alarm.kind, &alarm.subject);
+        }
+    }
 }
 
 /// Raises or clears the alarms of a schedule. They use the released kinds, so that hooks which are

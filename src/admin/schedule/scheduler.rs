@@ -1,24 +1,29 @@
 //! The thread that starts the schedules of a mounted volume when they are due.
+//!
+//! A machine that does not write runs only the schedules whose target is one of its directories. It
+//! raises the alarms of all that it knows, also of those of other nodes.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::run::{Permit, update_alarms};
+use super::run::{Permit, update_alarms, update_remote_alarms};
 use crate::admin::backup::interruption::Interruption;
-use crate::archive::backup::schedule::ScheduleSpec;
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::config::{Config, Settings};
 use crate::runtime::{Next, Schedule, Worker};
 use crate::types::error::{Result, failed, usage};
 use crate::volume::Volume;
-use crate::volume::schedule_log::ALARM_PREFIX;
+use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
+use crate::volume::settings::shared::is_shared;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(crate) struct Scheduler {
     mountpoint: Option<PathBuf>,
+    is_writer: bool,
     specs: Vec<ScheduleSpec>,
     /// The inode number and change time of the `cairn.toml` that was read last.
     stamp: Option<(u64, i64, i64)>,
@@ -27,14 +32,19 @@ pub(crate) struct Scheduler {
 impl Scheduler {
     /// Starts the thread. Each run gets a thread of its own, so that a long backup delays no
     /// snapshot.
-    pub fn start(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -> std::io::Result<()> {
+    pub fn start(
+        volume: &Arc<Volume>,
+        mountpoint: Option<PathBuf>,
+        is_writer: bool,
+    ) -> std::io::Result<()> {
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
-        let (volume, mut this) =
-            (Arc::downgrade(volume), Self { mountpoint, specs: Vec::new(), stamp: None });
+        let volume = Arc::downgrade(volume);
+        let mut this = Self { mountpoint, is_writer, specs: Vec::new(), stamp: None };
         Worker::new("cairn-schedule").every(schedule, move || {
             let Some(volume) = volume.upgrade() else { return Next::Stop };
             this.reload(&volume);
+            update_remote_alarms(&volume);
             let Err(error) = this.start_due(&volume) else { return Next::Continue };
             tracing::warn!(%error, "cannot start a scheduled run; retrying");
             Next::Backoff(RETRY_DELAY)
@@ -57,15 +67,25 @@ impl Scheduler {
         }
         for alarm in volume.events.alarms() {
             let name = alarm.subject.strip_prefix(ALARM_PREFIX);
+            let name = name.filter(|name| !name.contains(NODE_SEPARATOR));
             if name.is_some_and(|name| self.specs.iter().all(|spec| spec.name != name)) {
                 volume.events.clear(alarm.kind, &alarm.subject);
             }
         }
     }
 
+    /// A backup waits while this machine's tree is out of date, and becomes overdue if that lasts.
+    fn may_run(&self, volume: &Volume, spec: &ScheduleSpec) -> bool {
+        let has_its_source = || spec.task != ScheduleTask::Backup || volume.staleness().is_none();
+        self.is_writer || (!is_shared(spec) && has_its_source())
+    }
+
     fn start_due(&self, volume: &Arc<Volume>) -> Result<()> {
         for spec in &self.specs {
             update_alarms(volume, spec)?;
+            if !self.may_run(volume, spec) {
+                continue;
+            }
             let (now, timing) = (volume.clock.now(), spec.timing().map_err(usage)?);
             let is_due = || {
                 let next =

@@ -17,7 +17,7 @@ use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::archive::backup::{Compression, Location, check, restore};
 use crate::metadata::{EventKind, PointKind, RestorePoint};
 use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
 use crate::types::{counted, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -91,6 +91,19 @@ fn refuse(problems: &Problems, code: ErrorCode, what: [&str; 2], rest: &str) -> 
     Err(Error::new(code, format!("{count} {rest}, such as {} ({reason})", first.path)))
 }
 
+/// Keeps a machine that does not write from passing off an old state as the present one.
+fn require_current_tree(volume: &Volume) -> Result<()> {
+    if volume.follower.is_some()
+        && let Err(error) = volume.catch_up()
+    {
+        tracing::debug!(%error, "cannot load the newest changes before a backup");
+    }
+    match volume.staleness() {
+        Some(cause) => Err(busy(format!("this mount may lack the writer's changes: {cause}"))),
+        None => Ok(()),
+    }
+}
+
 fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let (target, path) = (spec.location().map_err(usage)?, spec.source_path());
     job.refuse_own_directory(&target)?;
@@ -102,6 +115,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         )));
     }
     spec.check_encryption().map_err(usage)?;
+    require_current_tree(job.volume)?;
     let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
     let in_mount = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
     let from_file = from_file.transpose()?.unwrap_or_default();

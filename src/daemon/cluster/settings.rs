@@ -2,6 +2,8 @@
 //!
 //! A node announces a change before its command returns, and one that has missed that finds it by
 //! polling. Leechers keep their own settings. While etcd is open, some changes wait for the owner.
+//!
+//! A schedule whose target is a directory stays on its node. The others learn only its deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,20 +18,22 @@ use super::node::Node;
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
 use crate::admin::settings::change;
-use crate::config::Settings;
+use crate::config::{MAX_SCHEDULES, Settings};
 use crate::daemon::state::DaemonState;
 use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::cid;
 use crate::types::error::{Error, Result, failed};
-use crate::volume::schedule_log::ScheduleRecord;
-use crate::volume::settings::shared::{Registers, SharedSettings};
+use crate::volume::schedule_log::{Deadline, ScheduleRecord};
+use crate::volume::settings::shared::{Registers, SharedSettings, is_shared};
 use crate::volume::settings::unconfirmed::Unconfirmed;
 use crate::volume::{Volume, record_event};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Covers a fetch from a node that hangs, and the writes of the files.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than any valid name of a schedule.
+const MAX_NAME_BYTES: usize = 256;
 
 /// One node's state.
 #[derive(Serialize, Deserialize)]
@@ -37,6 +41,9 @@ pub(super) struct Offer {
     digest: String,
     registers: Registers,
     runs: BTreeMap<String, ScheduleRecord>,
+    /// Of the schedules that only this node can run. Earlier releases send none.
+    #[serde(default)]
+    deadlines: Vec<Deadline>,
 }
 
 #[derive(Default)]
@@ -98,14 +105,17 @@ impl SettingsExchange {
             return Ok(None);
         }
         let registers = self.update(node, volume, &[])?;
+        let deadlines = own_deadlines(volume)?;
         let runs = volume.schedule_log.records();
-        let digest = cid::of_raw(json!([registers, runs]).to_string().as_bytes()).to_string();
-        Ok((known != Some(&digest)).then_some(Offer { digest, registers, runs }))
+        let state = json!([registers, runs, deadlines]).to_string();
+        let digest = cid::of_raw(state.as_bytes()).to_string();
+        Ok((known != Some(&digest)).then_some(Offer { digest, registers, runs, deadlines }))
     }
 
     /// Merges the state of every node that responds.
     pub fn fetch(&self, node: &Node, state: &DaemonState) -> Result<()> {
         if !takes_part(node) {
+            state.volume()?.schedule_log.update_remote(BTreeMap::clear);
             return Ok(());
         }
         // Whether an offer is held is decided once, so etcd must have been examined.
@@ -117,20 +127,22 @@ impl SettingsExchange {
             peer.call::<Option<Offer>>(&request, FETCH_TIMEOUT).await
         };
         let replies = node.bridge.block_on(join_all(peers.iter().map(fetch)));
+        let volume = state.volume()?;
         let mut offers = Vec::new();
         for (peer, reply) in peers.iter().zip(replies) {
             match reply {
                 Ok(Some(offer)) => {
                     merged.insert(peer.id.clone(), offer.digest.clone());
+                    note_deadlines(&volume, &peer.id, &offer.deadlines);
                     offers.push(offer);
                 }
                 Ok(None) => {}
                 Err(error) => tracing::debug!(%error, "cannot fetch the settings of a node"),
             }
         }
-        let volume = state.volume()?;
+        forget_departed_nodes(node, &volume);
         self.update(node, &volume, &offers).inspect_err(|error| self.note(Some(error)))?;
-        // The session that replaces this one may have read the history already.
+        // The session that replaces this one may have read the files already.
         if !volume.shutdown.is_triggered() {
             *self.merged.lock() = merged;
         }
@@ -138,7 +150,39 @@ impl SettingsExchange {
     }
 }
 
-fn takes_part(node: &Node) -> bool {
+fn own_deadlines(volume: &Volume) -> Result<Vec<Deadline>> {
+    let settings = Settings::load(&volume.dir).map_err(failed)?;
+    let now = volume.clock.now();
+    let mut deadlines = Vec::new();
+    for spec in settings.schedules.iter().filter(|spec| !is_shared(spec)) {
+        let timing = spec.timing()?;
+        deadlines.push(volume.schedule_log.read(spec, now, |record| record.deadline(spec, timing)));
+    }
+    Ok(deadlines)
+}
+
+fn note_deadlines(volume: &Volume, node: &str, offered: &[Deadline]) {
+    let valid = offered.iter().filter(|one| one.name.len() <= MAX_NAME_BYTES);
+    let deadlines = valid.take(MAX_SCHEDULES).cloned().collect();
+    if volume.schedule_log.update_remote(|all| drop(all.insert(node.to_owned(), deadlines))) {
+        volume.registry.activity().note();
+    }
+}
+
+/// Drops the deadlines of the nodes that have left the cluster, or have become leechers.
+fn forget_departed_nodes(node: &Node, volume: &Volume) {
+    let view = node.view();
+    // Until etcd has been read, every node is missing from the view.
+    if !view.nodes.contains_key(&node.id) {
+        return;
+    }
+    let offers = |id: &String| view.nodes.get(id).is_some_and(|role| *role != ClusterRole::Leecher);
+    if volume.schedule_log.update_remote(|all| all.retain(|id, _| offers(id))) {
+        volume.registry.activity().note();
+    }
+}
+
+pub(super) fn takes_part(node: &Node) -> bool {
     node.options.role != ClusterRole::Leecher && !node.has_left()
 }
 

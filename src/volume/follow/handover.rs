@@ -46,6 +46,7 @@ impl Volume {
             namespace: Arc::clone(&self.namespace),
             store: Arc::clone(&self.store),
             lock: Arc::clone(&self.lock),
+            schedule_log: Arc::clone(&self.schedule_log),
             bridge: self.bridge.clone(),
             uses_spare_indexes: self.uses_spare_indexes,
             following: self.follower.clone().map(|follower| (follower, Arc::clone(&self.vfs))),

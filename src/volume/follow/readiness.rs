@@ -119,6 +119,14 @@ impl Volume {
         Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id))
     }
 
+    /// Returns why this session's tree may lack changes that the writer has acknowledged.
+    pub(crate) fn staleness(&self) -> Option<String> {
+        match self.follower.as_deref() {
+            Some(follower) => stale_cause(&following(follower)).cloned(),
+            None => self.registry.is_passive().then(|| "it follows no leader yet".to_owned()),
+        }
+    }
+
     /// Returns why a failover to this node would not restore writes, if the store `lost` fails with
     /// the leader. It sends no request.
     pub(crate) fn failover_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {

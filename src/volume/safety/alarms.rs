@@ -8,7 +8,7 @@ use crate::backends::Topic;
 use crate::protocol::operations::status::safety::ConditionKind;
 use crate::replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
 use crate::types::{BackendId, Suggestion};
-use crate::volume::schedule_log::ALARM_PREFIX;
+use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
 
 /// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
 ///
@@ -65,7 +65,10 @@ pub(crate) const MASS_CHANGE_TITLE: &str = "Many files were changed at once";
 /// share one.
 pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
     if let Some(name) = subject.strip_prefix(ALARM_PREFIX) {
-        return format!("Schedule \"{name}\" needs attention");
+        return match name.split_once(NODE_SEPARATOR) {
+            Some((name, node)) => format!("Schedule \"{name}\" of node \"{node}\" is overdue"),
+            None => format!("Schedule \"{name}\" needs attention"),
+        };
     }
     let title = match (kind, subject) {
         ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
@@ -99,6 +102,13 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
     }
     if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
+        if let Some((_, node)) = name.split_once(NODE_SEPARATOR) {
+            return format!(
+                "mount node \"{node}\" and check its status; if it is gone for good, run {}, and \
+                 add the schedule on another node",
+                Suggestion::cairn("cluster leave --node").arg(node)
+            );
+        }
         return format!("fix the cause, then run {}", Suggestion::cairn("schedule run").arg(name));
     }
     if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {

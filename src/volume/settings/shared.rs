@@ -52,8 +52,9 @@ pub(crate) struct SharedSettings {
     local: Option<BTreeMap<String, Value>>,
 }
 
-/// The same path on another machine would be another disk.
-fn is_shared(spec: &ScheduleSpec) -> bool {
+/// Returns false for a schedule whose target is a directory. The same path on another machine would
+/// be another disk.
+pub(crate) fn is_shared(spec: &ScheduleSpec) -> bool {
     !matches!(spec.location(), Ok(Location::Directory(_)))
 }
 
