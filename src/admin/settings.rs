@@ -11,6 +11,7 @@ use crate::protocol::operations::settings::{
 };
 use crate::protocol::request::{decode, encode};
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
+use crate::volume::settings::credentials::adopt_confirmed;
 use crate::volume::settings::protections::Protections;
 use crate::volume::settings::unconfirmed::Unconfirmed;
 use crate::volume::settings::{apply_to_machine, offline_grace};
@@ -78,6 +79,7 @@ fn settle_received(
     if request.discard {
         confirmed.discarded.extend(names);
         confirmed.discarded.extend(all.backend_changes.iter().map(Unconfirmed::describe));
+        confirmed.discarded.extend(all.describe_credentials());
         return Ok(());
     }
 
@@ -88,6 +90,14 @@ fn settle_received(
         record_event(volume, EventKind::SettingChanged, name, "confirmed from another node");
     }
     confirmed.enabled.extend(names);
+
+    // The node keeps trying, and the cluster's status has the cause.
+    if !all.credentials.is_empty()
+        && let Err(error) = adopt_confirmed(volume)
+    {
+        tracing::warn!(%error, "cannot use a confirmed source of credentials yet");
+    }
+    confirmed.enabled.extend(all.describe_credentials());
     confirmed.backend_changes = all.backend_changes;
     Ok(())
 }

@@ -118,6 +118,7 @@ pub use self::report::pins::{
 };
 pub use self::report::queue::{ShownItem, ShownQueue, ShownWork};
 pub use self::report::status::ReplicationStatus;
+pub(crate) use self::scrub::suspects::Damage;
 pub(crate) use self::send::deadline::Patience;
 
 #[cfg(test)]

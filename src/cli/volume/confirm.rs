@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 
+use crate::backends::BackendSpec;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
 use crate::cli::owner::has_lost_terminal;
@@ -20,6 +21,8 @@ struct Waiting {
     protections: Protections,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     backend_changes: Vec<BackendChange>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    credentials: Vec<BackendSpec>,
 }
 
 const NOTHING: &str = "Nothing is disabled.";
@@ -42,7 +45,8 @@ pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
     }
 
     protections.append(received.protections());
-    output.lines(&Waiting { protections, backend_changes: received.backend_changes }, &lines);
+    let Unconfirmed { backend_changes, credentials, .. } = received;
+    output.lines(&Waiting { protections, backend_changes, credentials }, &lines);
     Ok(())
 }
 

@@ -3,6 +3,8 @@
 //! A follower that wins becomes the leader. A leader whose term ends becomes a standby. A standby may
 //! win again while the backends have nothing newer, and otherwise becomes a follower.
 
+mod duties;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
+use self::duties::Duties;
 use super::commands::CANDIDATE_TIMEOUT;
 use super::directory::{Leader, Successor, View, VolumeRecord};
 use super::mount_link::MountLink;
@@ -88,6 +91,7 @@ pub(crate) struct Elector {
     pub(super) node: Arc<Node>,
     pub(super) state: Arc<DaemonState>,
     pub(super) settings: SettingsExchange,
+    duties: Arc<Duties>,
     sessions: Sessions,
     pub(super) mount: Weak<MountLink>,
     progress: Mutex<Progress>,
@@ -106,6 +110,7 @@ impl Elector {
             node,
             state,
             settings: SettingsExchange::default(),
+            duties: Arc::default(),
             sessions,
             mount,
             progress: Mutex::default(),
@@ -115,6 +120,7 @@ impl Elector {
 
     /// Runs until [`Elector::stop`].
     pub(super) fn run(&self) {
+        self.duties.start(&self.node, &self.state);
         let (mut pause, sleep) = (Duration::ZERO, Shutdown::default());
         while !sleep.wait(pause) {
             let mut progress = self.progress.lock();
@@ -461,11 +467,14 @@ impl Elector {
             }
             _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
             _ if node.forwarding_obstacle().is_some() => node.forwarding_obstacle(),
-            _ => volume.failover_obstacle(
-                node.leader_name()
-                    .and_then(|leader| stores::backend_of(&node.view(), &leader))
-                    .as_ref(),
-            ),
+            _ => volume
+                .failover_obstacle(
+                    node.leader_name()
+                        .and_then(|leader| stores::backend_of(&node.view(), &leader))
+                        .as_ref(),
+                )
+                .or_else(|| self.duties.credential_obstacle(&volume))
+                .or_else(|| self.duties.etcd_obstacle()),
         };
         // An election fails for the reason that the obstacle gives.
         let problem = self.problem().filter(|_| {

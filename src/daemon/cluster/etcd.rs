@@ -101,6 +101,12 @@ impl Etcd {
         Ok(Ports { clients: urls("clientURLs"), peers: urls("peerURLs") })
     }
 
+    /// Returns whether etcd has the alarm NOSPACE, under which it refuses new keys and leases.
+    pub async fn is_out_of_space(&self) -> Result<bool, EtcdError> {
+        let reply = self.call("maintenance/status", json!({})).await?;
+        Ok(items(&reply["errors"]).filter_map(Value::as_str).any(|text| text.contains("NOSPACE")))
+    }
+
     /// Returns the body of a request that only counts the keys below `folder`.
     pub fn count_request(folder: &str) -> Value {
         let mut request = range(folder);

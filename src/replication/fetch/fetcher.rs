@@ -6,6 +6,8 @@
 //! A flight ends when its block is stored. Readers get a large leaf before that, as soon as it is
 //! verified.
 
+mod reported_damage;
+
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;

@@ -23,8 +23,10 @@ use super::fetcher::{Fetcher, Wanted};
 use crate::backends::{BackendError, ErrorKind};
 use crate::replication::backend::registry::ReadSource;
 use crate::replication::machine::Misled;
+use crate::replication::scrub::suspects::Damage;
 use crate::runtime::WindowSlot;
 use crate::telemetry;
+use crate::types::Cid;
 
 /// The block or each backend's failure, and the backends whose corrupt copy needs direct repair.
 pub(crate) struct ReadOutcome {
@@ -215,7 +217,8 @@ impl<'r> HedgedRead<'r> {
         answer: Result<Bytes, BackendError>,
         took: Duration,
     ) -> Option<Bytes> {
-        let (registry, id) = (&self.fetcher.registry, &self.wanted.cid);
+        let registry = &self.fetcher.registry;
+        let id = &self.wanted.cid;
         let suspect = self.wanted.whereabouts.root_at(&source.id);
         let (reason, wrong) = match answer {
             Ok(data) if self.fetcher.is_intact(id, &data).await => {
@@ -228,8 +231,8 @@ impl<'r> HedgedRead<'r> {
                 registry.failed(&source.id, &error);
                 if error.kind == ErrorKind::NotFound && source.should_have {
                     registry.misled(&source.id, Misled::Missing);
-                    if let Some(root) = suspect {
-                        self.fetcher.suspects.add(root, &source.id);
+                    if suspect.is_some() {
+                        self.note_damage(source.clone(), suspect);
                     }
                 }
                 (error.message, error.kind == ErrorKind::Corrupt)
@@ -241,13 +244,23 @@ impl<'r> HedgedRead<'r> {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
             registry.misled(&source.id, Misled::WrongBytes);
-            // A recorded replica is verified in full, marked corrupt and repaired through the
-            // queue. A block without a replica record is repaired immediately.
-            match suspect {
-                Some(root) => self.fetcher.suspects.add(root, &source.id),
-                None => self.wrong.push(source),
-            }
+            self.note_damage(source, suspect);
         }
         None
+    }
+
+    /// A recorded replica, which has a `root`, is verified in full, marked and repaired through the
+    /// queue. A block without a replica record is repaired immediately. In a cluster, the leader does
+    /// either.
+    fn note_damage(&mut self, source: ReadSource, root: Option<Cid>) {
+        let suspects = &self.fetcher.suspects;
+        if self.fetcher.registry.is_passive() {
+            let cid = root.unwrap_or(self.wanted.cid).to_string();
+            suspects.add_for_leader(Damage { backend: source.id, cid, is_replica: root.is_some() });
+        } else if let Some(root) = root {
+            suspects.add(root, &source.id);
+        } else {
+            self.wrong.push(source);
+        }
     }
 }

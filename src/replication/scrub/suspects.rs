@@ -1,9 +1,12 @@
 //! Tracks suspect replicas: those in which a read found a corrupt or missing block.
+//!
+//! Only the writer can repair them, so the other nodes of a cluster keep their findings for it.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::types::{BackendId, Cid};
 
@@ -15,8 +18,19 @@ const MAX_PER_TICK: usize = 64;
 /// A pin's root and the backend that holds the suspect replica.
 type Suspect = (Cid, BackendId);
 
+/// A fault that a read has found on a node that is not the leader.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Damage {
+    pub backend: BackendId,
+    /// The root of the replica or, if the reader knew of none, the corrupt block.
+    pub cid: String,
+    pub is_replica: bool,
+}
+
 #[derive(Debug, Default)]
 struct State {
+    /// The leader has not confirmed these yet.
+    unreported: BTreeSet<Damage>,
     suspect: BTreeSet<Suspect>,
     /// Round-robin cursor, so that suspects that cannot be handled yet do not block others.
     last: Option<Suspect>,
@@ -33,6 +47,27 @@ impl SuspectReplicas {
         if state.suspect.len() < MAX_SUSPECTS {
             state.suspect.insert((root, id.clone()));
         }
+    }
+
+    pub fn add_for_leader(&self, damage: Damage) {
+        let mut state = self.0.lock();
+        if state.unreported.len() < MAX_SUSPECTS {
+            state.unreported.insert(damage);
+        }
+    }
+
+    /// Passes up to `limit` findings to `report`, if there are any, and forgets them if it succeeds.
+    pub fn report<E>(
+        &self,
+        limit: usize,
+        report: impl FnOnce(&[Damage]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let batch: Vec<Damage> = self.0.lock().unreported.iter().take(limit).cloned().collect();
+        if !batch.is_empty() {
+            report(&batch)?;
+            self.0.lock().unreported.retain(|damage| !batch.contains(damage));
+        }
+        Ok(())
     }
 
     /// Passes the next batch of suspects to `settle`, and removes those for which it returns true.

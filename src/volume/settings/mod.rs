@@ -1,6 +1,7 @@
 //! Derives the options of the lower layers from the settings of a volume.
 
 pub(super) mod active_hooks;
+pub(crate) mod credentials;
 pub(crate) mod protections;
 pub(super) mod saved;
 pub(crate) mod shared;

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::protections::Protections;
 use super::shared::{Register, Registers, SetValue, SharedSettings};
+use crate::backends::BackendSpec;
 use crate::protocol::operations::settings::BackendChange;
 use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Result, busy, failed};
@@ -27,6 +28,11 @@ pub(crate) struct Unconfirmed {
     /// Their nodes keep offering them.
     discarded: Registers,
     pub backend_changes: Vec<BackendChange>,
+    /// Backends that this node cannot open, with the sources of credentials of another node.
+    pub credentials: Vec<BackendSpec>,
+    /// This node may try them, also if they have not worked so far.
+    pub confirmed_credentials: Vec<BackendSpec>,
+    discarded_credentials: Vec<BackendSpec>,
 }
 
 /// Adds the hook, token or schedule of a register to `all`. Returns `None` if it has none.
@@ -75,6 +81,34 @@ impl Unconfirmed {
         }
         all.backend_changes.push(change);
         all.store(dir)
+    }
+
+    /// Returns the backends whose sources of credentials this node may try: those that the owner has
+    /// confirmed and, if the other nodes are trusted, those `offered`. Otherwise it holds these, and
+    /// passes each that is new to `on_held`.
+    pub fn admit_credentials(
+        dir: &Path,
+        offered: &[BackendSpec],
+        is_trusted: bool,
+        on_held: impl Fn(&BackendSpec),
+    ) -> Result<Vec<BackendSpec>> {
+        let _alone = SharedSettings::lock();
+        let mut all = Self::load(dir)?;
+        let mut allowed = all.confirmed_credentials.clone();
+        for spec in offered {
+            let known = [&allowed, &all.credentials, &all.discarded_credentials];
+            if known.iter().any(|list| list.contains(spec)) {
+                continue;
+            }
+            if is_trusted {
+                allowed.push(spec.clone());
+            } else if all.credentials.len() < MAX_ITEMS && is_small(spec) {
+                all.credentials.push(spec.clone());
+                all.store(dir)?;
+                on_held(spec);
+            }
+        }
+        Ok(allowed)
     }
 
     /// Merges the offers of other nodes into `shared`, except for what must be held. Returns what is
@@ -140,7 +174,15 @@ impl Unconfirmed {
     /// Returns every setting of each item, for the owner's review.
     pub fn details(&self) -> Vec<String> {
         let changes = self.backend_changes.iter().map(Self::describe);
-        self.protections().details().into_iter().chain(changes).collect()
+        let details = self.protections().details().into_iter();
+        details.chain(changes).chain(self.describe_credentials()).collect()
+    }
+
+    pub fn describe_credentials(&self) -> Vec<String> {
+        let describe = |spec: &BackendSpec| {
+            printable(&format!("credentials of backend {} ({})", spec.id, spec.url))
+        };
+        self.credentials.iter().map(describe).collect()
     }
 
     pub fn describe(change: &BackendChange) -> String {
@@ -161,6 +203,11 @@ impl Unconfirmed {
         let changes = all.backend_changes.len() as u64;
         let mut counts = all.protections().counts();
         counts.extend((changes > 0).then(|| counted(changes, "backend change", "backend changes")));
+        let sources = all.credentials.len() as u64;
+        counts.extend(
+            (sources > 0)
+                .then(|| counted(sources, "source of credentials", "sources of credentials")),
+        );
         (!counts.is_empty()).then(|| {
             format!(
                 "sent by other nodes through an open etcd, and not enabled: {}; run `cairn config \
@@ -171,7 +218,7 @@ impl Unconfirmed {
     }
 
     /// Enables everything that is held, or discards it. Returns what that was. The changes of
-    /// backends are left to the caller.
+    /// backends and the use of credentials are left to the caller.
     pub fn settle(
         dir: &Path,
         discard: bool,
@@ -184,11 +231,21 @@ impl Unconfirmed {
             return Err(busy("nothing was enabled, because more has arrived during the review")
                 .with_hint("run `cairn config confirm` again"));
         }
-        if all.held.is_empty() && all.backend_changes.is_empty() {
+        if all.held.is_empty() && all.backend_changes.is_empty() && all.credentials.is_empty() {
             return Ok(all);
         }
 
-        let mut rest = Self { discarded: all.discarded.clone(), ..Self::default() };
+        let mut rest = Self {
+            discarded: all.discarded.clone(),
+            confirmed_credentials: all.confirmed_credentials.clone(),
+            discarded_credentials: all.discarded_credentials.clone(),
+            ..Self::default()
+        };
+        let settled =
+            if discard { &mut rest.discarded_credentials } else { &mut rest.confirmed_credentials };
+        settled.extend_from_slice(&all.credentials);
+        settled.drain(..settled.len().saturating_sub(MAX_ITEMS));
+
         let mut applied = Ok(());
         if discard {
             if rest.discarded.len() >= MAX_ITEMS {

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::daemon::cluster::directory::Successor;
 use crate::protocol::auth::Access;
 use crate::protocol::handler::Expected;
+use crate::replication::Damage;
 use crate::types::error::{Error, Result};
 
 /// Takes a [`PeerRequest`].
@@ -58,6 +59,10 @@ pub(crate) enum PeerRequest {
     Settings { known: Option<String> },
     /// Makes the node fetch the others' settings now.
     FetchSettings,
+    /// Returns the backends that the node has open, with their sources of credentials.
+    OpenBackends,
+    /// Leader only. Repairs what the sender's reads have found.
+    Repair(Vec<Damage>),
     /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current one.
     AwaitChange(Option<Position>),
     /// Leader only. Returns what the whole in-sync set has.

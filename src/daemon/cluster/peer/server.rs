@@ -36,6 +36,7 @@ use crate::types::Ino;
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::vfs::forward::{PROTOCOL_VERSION, serve};
 use crate::volume::record_event;
+use crate::volume::settings::credentials::open_backends;
 
 /// How long the leader holds a request for changes while there are none.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
@@ -157,6 +158,10 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
             record_event(&*state.volume()?, EventKind::HttpChange, &action, &detail);
             Ok(Value::Null)
         }
+        PeerRequest::Repair(found) => {
+            state.volume()?.replicator.repair_reported(&found);
+            Ok(Value::Null)
+        }
         PeerRequest::Publish => {
             let volume = state.volume()?;
             volume.vfs.commit_all().map_err(failed)?;
@@ -192,6 +197,9 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
         }
         Ok(PeerRequest::FetchSettings) => {
             server.blocking(|elector| encode(&elector.fetch_settings()?)).await
+        }
+        Ok(PeerRequest::OpenBackends) => {
+            server.blocking(|elector| encode(&open_backends(&*elector.state.volume()?))).await
         }
         Ok(PeerRequest::Leave) => server.blocking(|elector| encode(&elector.leave()?)).await,
         Ok(PeerRequest::Keyring { known }) => {

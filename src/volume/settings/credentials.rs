@@ -1,0 +1,98 @@
+//! Gives a node the sources of credentials with which other nodes of its cluster open a backend.
+//!
+//! A source is a reference, such as `auth=file:PATH`, and the secret must already be on this machine.
+//! Sources travel only between the nodes, never through etcd or a backend. A node keeps its own while
+//! they work, and takes another's only if that works here, for the same servers.
+
+use super::unconfirmed::Unconfirmed;
+use crate::backends::peer::members::node_of;
+use crate::backends::{BackendError, BackendSpec, Condition, ErrorKind};
+use crate::config::Config;
+use crate::metadata::EventKind;
+use crate::types::error::{Result, failed};
+use crate::volume::backend::connect::open_backend;
+use crate::volume::handle::Volume;
+use crate::volume::record_event;
+
+/// Directories and the stores of nodes take no credentials.
+fn may_need_credentials(spec: &BackendSpec) -> bool {
+    spec.path().is_none() && node_of(&spec.url).is_none()
+}
+
+fn backends_where(volume: &Volume, is_open: bool) -> Vec<BackendSpec> {
+    let mut specs = volume.registry.specs();
+    specs.retain(|spec| {
+        may_need_credentials(spec) && volume.registry.get(&spec.id).is_some() == is_open
+    });
+    specs
+}
+
+/// Returns the backends whose settings this node offers to the others.
+pub(crate) fn open_backends(volume: &Volume) -> Vec<BackendSpec> {
+    backends_where(volume, true)
+}
+
+/// Returns the backends for which this node may lack credentials.
+pub(crate) fn closed_backends(volume: &Volume) -> Vec<BackendSpec> {
+    backends_where(volume, false)
+}
+
+/// Returns whether the credentials of `other` are meant for the servers of `own`.
+pub(crate) fn is_counterpart(own: &BackendSpec, other: &BackendSpec) -> bool {
+    own.id == other.id && own.is_same_backend(other) && own.has_servers_of(other)
+}
+
+fn failure_to_open(volume: &Volume, spec: &BackendSpec) -> Result<Option<BackendError>> {
+    Ok(open_backend(&spec.read_only(), &volume.dir, None, false)?.err())
+}
+
+/// Opens a backend that `others` have open. Returns the failure, unless an outage may explain it.
+pub(crate) fn refusal(
+    volume: &Volume,
+    own: &BackendSpec,
+    others: &[BackendSpec],
+) -> Result<Option<BackendError>> {
+    let has_sources = |spec: &BackendSpec| !spec.local_sources().is_empty();
+    let lacks_sources = !has_sources(own) && others.iter().any(has_sources);
+    Ok(failure_to_open(volume, own)?.filter(|error| match error.kind {
+        // The keyring has an exchange of its own.
+        _ if Condition::MissingKey.is_cause_of(error) => false,
+        ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled => lacks_sources,
+        _ => true,
+    }))
+}
+
+/// Replaces the sources of `own` with the first of `allowed` that work here. Returns whether any do.
+pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec]) -> Result<bool> {
+    for other in allowed.iter().filter(|other| is_counterpart(own, other)) {
+        let changed = own.with_auth_of(other);
+        if let Some(error) = failure_to_open(volume, &changed)? {
+            tracing::debug!(%error, backend = %own.id, "another node's credentials do not work here");
+        } else if replace(volume, own, changed)? {
+            let detail = "uses the source of credentials of another node";
+            record_event(volume, EventKind::SettingChanged, own.id.as_str(), detail);
+            volume.replicator.probe_now(&own.id);
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Tries the sources that the owner has confirmed on the backends that are closed.
+pub(crate) fn adopt_confirmed(volume: &Volume) -> Result<()> {
+    let confirmed = Unconfirmed::load(&volume.dir)?.confirmed_credentials;
+    closed_backends(volume).iter().try_for_each(|own| adopt(volume, own, &confirmed).map(drop))
+}
+
+/// Returns false if the backend was changed, or the session replaced, in the meantime.
+fn replace(volume: &Volume, old: &BackendSpec, new: BackendSpec) -> Result<bool> {
+    let _alone = volume.registry.arrange();
+    let mut specs = volume.registry.specs();
+    let found = specs.iter_mut().find(|spec| *spec == old);
+    let Some(spec) = found.filter(|_| !volume.shutdown.is_triggered()) else { return Ok(false) };
+
+    spec.clone_from(&new);
+    Config::set_backends(&volume.dir, &specs).map_err(failed)?;
+    volume.registry.change(new, Err(BackendError::new(ErrorKind::Unavailable, "not opened yet")));
+    Ok(true)
+}
