@@ -14,6 +14,7 @@ mod keys;
 mod machines;
 mod network;
 mod nodes;
+mod protection;
 mod security;
 mod site;
 mod voters;
