@@ -20,6 +20,7 @@ use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
 use super::send::deadline::Patience;
+use super::send::space::VoterSpace;
 use super::send::{acknowledge, scheduler, streaming};
 use super::shared::Shared;
 use crate::backends::Leaves;
@@ -125,6 +126,10 @@ impl Replicator {
     /// Returns the registry of the volume's backends.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.shared.registry
+    }
+
+    pub(crate) fn voter_space(&self) -> &VoterSpace {
+        &self.shared.voter_space
     }
 
     /// Returns the state of a pin with these replicas, counting distinct failure domains.

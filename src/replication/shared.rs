@@ -18,6 +18,7 @@ use super::policy::book::PolicyBook;
 use super::send::complete_nodes::CompleteNodes;
 use super::send::evidence::Evidence;
 use super::send::memory_budget::{MemoryBudget, Share};
+use super::send::space::VoterSpace;
 use super::send::streaming::StreamingUploads;
 use super::send::waiters::Waiters;
 use crate::metadata::MetadataError;
@@ -51,6 +52,7 @@ pub(super) struct Shared {
     /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
     pub streaming_uploads: StreamingUploads,
+    pub voter_space: Arc<VoterSpace>,
     /// The unreferenced contents that are being uploaded, which no queue shows.
     pub unqueued_uploads: Mutex<Vec<Cid>>,
 }
@@ -83,6 +85,7 @@ impl Shared {
         let memory_budget = MemoryBudget::new(options.sending_bytes);
         let scheduler = Notifier::with_activity(registry.activity().clone());
         Self {
+            voter_space: VoterSpace::new(&registry),
             namespace,
             registry,
             fetcher,

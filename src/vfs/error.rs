@@ -2,6 +2,7 @@
 
 use rustix::io::Errno as Os;
 
+use crate::backends::ErrorKind;
 use crate::content::ContentError;
 use crate::metadata::MetadataError;
 use crate::replication::ReplicationError;
@@ -68,6 +69,7 @@ impl VfsError {
                 | ContentError::Io(_),
             ) => Os::IO,
             Self::Replication(error) => match error {
+                ReplicationError::Backend(error) if error.kind == ErrorKind::Full => Os::NOSPC,
                 ReplicationError::NoGoodCopy { .. }
                 | ReplicationError::BelowLevel { .. }
                 | ReplicationError::Backend(_)

@@ -35,6 +35,11 @@ pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Error {
         VfsError::Replication(crate::replication::ReplicationError::BelowLevel { .. }) => {
             ErrorCode::Degraded
         }
+        VfsError::Replication(crate::replication::ReplicationError::Backend(cause))
+            if cause.kind == crate::backends::ErrorKind::Full =>
+        {
+            ErrorCode::Degraded
+        }
         _ => ErrorCode::Failed,
     };
     Error::new(code, format!("{what}: {error}"))

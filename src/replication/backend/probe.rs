@@ -74,10 +74,12 @@ fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
     }
 }
 
-/// Waits for the next probe round. Returns true on shutdown.
+/// Waits for the next probe round, and keeps the free space of voters current. Returns true on shutdown.
 fn wait_for_next_round(shared: &Shared, shutdown: &Shutdown) -> bool {
     let mut waited = Duration::ZERO;
     loop {
+        shared.voter_space.request_reports(&shared.calls.bridge);
+
         let times = shared.machine.options();
         let round = times.retry_interval.min(times.probe_interval);
         // Wait in short slices, because the replicator may be dropped while the daemon keeps

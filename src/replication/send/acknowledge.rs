@@ -20,6 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_ATTEMPTS: u32 = 3;
 /// After this time, a wait also ends the long batching delays.
 const PROMPT_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a wait outlasts its uploads while the voters lack the space.
+const SPACE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Lets a content pass the backlog until it is dropped.
 struct BlockedCaller<'s> {
@@ -52,7 +54,8 @@ pub(crate) async fn wait(
     voters.refuse_exclusion()?;
     let deadline =
         LevelDeadline::new(patience.under(&shared.registry.voting), shared.options.level_deadline);
-    let mut lateness = Lateness { deadline, earlier_tries: None };
+    let space_deadline = LevelDeadline::new(Patience::WhileUploading, SPACE_PATIENCE);
+    let mut lateness = Lateness { deadline, space_deadline, earlier_tries: None };
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
@@ -70,7 +73,7 @@ pub(crate) async fn wait(
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
         let aged = record.copies.len() < all;
-        let is_late = lateness.is_late(&shared, &root)?;
+        let is_late = lateness.is_late(&shared, &root, &record)?;
         let needs_all = {
             let places = shared.registry.places();
             let progress = measure(&record, &policy, &places);
@@ -125,12 +128,18 @@ fn prompt_places(places: &Places) -> usize {
 /// Decides when a wait must end, because no replica will come in time.
 struct Lateness {
     deadline: LevelDeadline,
+    space_deadline: LevelDeadline,
     /// The failures before the wait, as of its first check. An outage may have left many.
     earlier_tries: Option<Vec<TryRecord>>,
 }
 
 impl Lateness {
-    fn is_late(&mut self, shared: &Shared, root: &Cid) -> Result<bool, ReplicationError> {
+    fn is_late(
+        &mut self,
+        shared: &Shared,
+        root: &Cid,
+        record: &ContentRecord,
+    ) -> Result<bool, ReplicationError> {
         let row = shared.namespace.queue_row(root)?;
         let tries = row.as_ref().map_or(&[][..], |row| &row.tries);
         let earlier_tries = self.earlier_tries.get_or_insert_with(|| tries.to_vec());
@@ -142,9 +151,13 @@ impl Lateness {
         };
         let is_uploading =
             || shared.machine.lanes().lock().locations_with_task(root).any(may_succeed);
+        let holds = |id: &BackendId| has_good_copy(record, id, &shared.registry.places());
+        let lacks_space = shared.voter_space.is_too_small_for(record.stored_bytes(), holds);
+
         Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
             || shared.registry.write_refusal().is_some()
             || shared.is_stopped()
+            || self.space_deadline.has_expired(|| !lacks_space || is_uploading())
             || self.deadline.has_expired(is_uploading))
     }
 }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use super::complete_nodes::BackendNodes;
 use super::evidence::Skipped;
 use super::sender::{BATCH_BYTES, Sender};
+use super::space::SpaceGate;
 use crate::backends::wrap::{Express, Wrapped};
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Presence};
 use crate::metadata::{CopyState, VerifyMethod};
@@ -370,7 +371,8 @@ pub(in crate::replication) fn send(
         backend = Arc::new(Wrapped::new(backend, Express));
     }
     let calls = shared.calls.until(down);
-    let results = send_batch(shared, (id, &backend, &calls), tasks);
+    let gate = shared.voter_space.gate(id);
+    let results = send_batch(shared, (id, &backend, &calls), gate.clone(), tasks);
     let trusts_checksums =
         || shared.registry.spec_of(id).is_some_and(|spec| !spec.reads_everything_back());
     let is_verified = |root: &Cid, skipped| {
@@ -396,7 +398,9 @@ pub(in crate::replication) fn send(
             Err(failure) if failure.stopped => continue,
             Err(failure) => {
                 telemetry::metrics().replication_rounds_failed.inc();
-                if let Some(error) = failure.place {
+                if let Some(error) = failure.place
+                    && !gate.as_ref().is_some_and(|gate| gate.is_source_of(&error))
+                {
                     blamed = true;
                     shared.registry.failed(id, &error);
                 }
@@ -416,6 +420,7 @@ pub(in crate::replication) fn send(
 fn send_batch(
     shared: &Shared,
     (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &BackendCalls),
+    gate: Option<SpaceGate>,
     tasks: &[Task],
 ) -> Vec<Result<Skipped, Failure>> {
     let most = backend.capabilities().parallel_puts.clamp(1, 4);
@@ -437,7 +442,12 @@ fn send_batch(
         evidence: &shared.evidence,
         age,
     };
-    let sender = || Sender::new(backend, calls, &shared.fetcher, &below, (in_flight, batch_bytes));
+    // The cache in `below` belongs to one handle, so only the sender gets the wrapped one.
+    let gated: Arc<dyn Backend> = match gate {
+        Some(gate) => Arc::new(Wrapped::new(Arc::clone(backend), gate)),
+        None => Arc::clone(backend),
+    };
+    let sender = || Sender::new(&gated, calls, &shared.fetcher, &below, (in_flight, batch_bytes));
     let alone = |task: &Task| -> Result<Skipped, Failure> {
         let mut sender = sender();
         let result = match task.job {

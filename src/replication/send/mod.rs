@@ -8,6 +8,7 @@ pub(super) mod executor;
 pub(super) mod memory_budget;
 pub(super) mod scheduler;
 pub(super) mod sender;
+pub(super) mod space;
 pub(super) mod streaming;
 pub(super) mod throttle;
 pub(super) mod upload_limit;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::metadata::QuotaMeter;
+use crate::replication::Replicator;
 use crate::runtime::{Held, Spool};
 use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
 use crate::types::Ino;
@@ -25,6 +26,7 @@ component! {
         spool: Arc<Spool> = Spool::new(shared.store.root(), shared.options.held_bytes),
         quota_meter: Arc<QuotaMeter> = Arc::clone(&shared.namespace.quota_meter),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
     }
@@ -70,7 +72,12 @@ impl DirtyBudget {
         }
     }
 
+    /// Fails if the local disk, or a cluster's voting stores, lack the space for a write.
     pub fn admit(&self, cost: u64) -> Result<()> {
+        // A write into a leaf that is already dirty costs nothing here, but its sync does there.
+        if !self.replicator.voter_space().admits(cost.max(1)) {
+            return Err(rustix::io::Errno::NOSPC.into());
+        }
         Ok(self.store.admit(cost, self.owed_bytes())?)
     }
 

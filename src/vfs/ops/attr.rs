@@ -261,8 +261,8 @@ impl Attributes {
         Ok(())
     }
 
-    /// Returns the space at an inode: that of the local disk, or of the smallest enclosing quota if
-    /// that is smaller. Never contacts a backend.
+    /// Returns the space at an inode: that of the local disk or of the backends behind a cache, or
+    /// of the voting stores or an enclosing quota if that is smaller. Never contacts a backend.
     pub fn stat_fs(&self, ino: Ino) -> Result<StatFs> {
         let usage = self.store.usage()?;
         let stats = self.db.stats();
@@ -270,8 +270,14 @@ impl Attributes {
         let owed = self.budget.owed_bytes();
         let available = usage.available_bytes.saturating_sub(owed);
         let places = self.replicator.registry().places();
-        let on_backends = places.storable_bytes(self.replicator.policies().base().min);
-        let (capacity, available) = match on_backends.filter(|_| places.is_local_cache()) {
+        let behind_cache = if places.is_local_cache() {
+            places.storable_bytes(&self.replicator.policies().base())
+        } else {
+            None
+        };
+        let on_voters = self.replicator.voter_space().room();
+        let limit = on_voters.filter(|room| *room < behind_cache.unwrap_or(available));
+        let (capacity, available) = match limit.or(behind_cache) {
             Some(free) => (stats.bytes.saturating_add(free), free),
             None => (usage.capacity_bytes, available),
         };

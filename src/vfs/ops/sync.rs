@@ -229,6 +229,18 @@ impl Syncs {
         })
     }
 
+    /// Returns a function that turns a failed wait for `bytes` of file data into ENOSPC, if full
+    /// backends are the cause.
+    fn explainer(
+        &self,
+        quorum: &Quorum,
+        bytes: u64,
+    ) -> impl FnOnce(ReplicationError) -> ReplicationError + Send + use<> {
+        let replicator = Arc::clone(&self.replicator);
+        let policy = quorum.policy.clone();
+        move |error| replicator.voter_space().explain(error, &policy, bytes)
+    }
+
     /// Records staged data without hashing it. A small file or append is stored in the record;
     /// other data is synced and the record points to it.
     ///
@@ -446,8 +458,10 @@ impl SyncRequest {
             return Err(ReplicationError::Io(std::io::Error::other(text)).into());
         }
         let level = self.syncs.replicator.level_of_write(&root, &self.quorum.policy);
+        let row = self.handle.node.row();
+        let explain = self.syncs.explainer(&self.quorum, row.size.saturating_sub(row.holes));
         Ok(Some(Step::wait(async move {
-            level.await?;
+            level.await.map_err(explain)?;
             failpoint::reach("vfs.fsync.replicated");
             Ok(())
         })))
@@ -467,8 +481,9 @@ impl RecordWait {
         let journal = Arc::clone(&syncs.journal);
         let quorum = quorum.clone();
         let outcome = self.clone();
+        let explain = syncs.explainer(&quorum, 0);
         Ok(Step::wait(async move {
-            let receipt = journal.wait(ticket, &quorum).await?;
+            let receipt = journal.wait(ticket, &quorum).await.map_err(explain)?;
             outcome.0.get_or_init(|| receipt);
             Ok(())
         }))
@@ -508,6 +523,7 @@ fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> Next {
         return Ok(Step::Done(()));
     };
     let reached = syncs.checkpointer.reached(sequence, &quorum.policy);
+    let explain = syncs.explainer(quorum, 0);
     // A checkpoint that is only queued is reported through the volume's status.
-    Ok(Step::wait(async move { Ok(reached.await.map(drop)?) }))
+    Ok(Step::wait(async move { Ok(reached.await.map(drop).map_err(explain)?) }))
 }

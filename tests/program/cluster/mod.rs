@@ -1,6 +1,7 @@
 //! Several mounts of one volume: followers, and clusters on a real etcd.
 
 mod backends;
+mod capacity;
 pub mod etcd;
 mod etcd_client;
 mod failover;

@@ -169,11 +169,10 @@ impl DomainSet {
 }
 
 impl Places {
-    /// Returns how many more bytes the backends can take if each byte needs `copies` copies, or
-    /// `None` if too few accept writes. A backend that reports no limit counts as 1 PiB.
-    pub(crate) fn storable_bytes(&self, copies: u8) -> Option<u64> {
+    /// Returns how many more bytes the backends can take under `policy`, or `None` if too few accept
+    /// writes. A backend that reports no limit counts as 1 PiB.
+    pub(crate) fn storable_bytes(&self, policy: &Policy) -> Option<u64> {
         const UNLIMITED: u64 = 1 << 50;
-        let copies = usize::from(copies).max(1);
         let is_writable = |place: &&Candidate| {
             let is_in_use = place.available || place.state == BackendState::Full;
             !place.id.is_local() && place.holds_copies() && is_in_use && !place.draining
@@ -183,15 +182,21 @@ impl Places {
             space => space.map_or(UNLIMITED, |(_, free)| free.min(UNLIMITED)),
         };
         let mut free: Vec<u64> = self.all.iter().filter(is_writable).map(free_at).collect();
-        if free.len() < copies {
-            return None;
-        }
         free.sort_unstable();
+
+        // No backend gets a byte twice, so this much reaches `min` copies wherever the others go.
+        let min = usize::from(policy.min).max(1);
+        let with_min_copies = free[free.len().checked_sub(min)?];
+
         // Each of the largest backends can hold only one copy, and the others share the rest.
+        let copies = usize::from(policy.target).clamp(min, free.len());
         let shared_by_rest = |largest: usize| {
             free[..free.len() - largest].iter().sum::<u64>() / (copies - largest) as u64
         };
-        (0..copies).map(shared_by_rest).min()
+        let complete = self.complete.iter().map(|number| &self.all[*number]).filter(is_writable);
+        let with_all_copies = (0..copies).map(shared_by_rest).chain(complete.map(free_at)).min()?;
+
+        Some(with_all_copies.max(with_min_copies))
     }
 
     /// Builds a snapshot of `all` and numbers its failure domains.

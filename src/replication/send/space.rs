@@ -1,0 +1,292 @@
+//! Keeps file data from filling a majority of a cluster's voting stores.
+//!
+//! A store that is full takes no metadata either, so without a majority that has free space not even
+//! a deletion could be recorded. Each store therefore has a reserve. Writes are refused once it is
+//! reached, and the data that was accepted before may use half of it. A minority of the stores may
+//! still fill up, and then leaves the in-sync set.
+//!
+//! A store's free space is its last report, less the uploads that the report may not include.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+
+use crate::backends::wrap::{Around, Attempt};
+use crate::backends::{BackendError, ErrorKind, Operation};
+use crate::replication::backend::registry::Registry;
+use crate::replication::backend::status::BackendState;
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::{Candidate, DomainSet};
+use crate::replication::policy::Policy;
+use crate::runtime::Bridge;
+use crate::types::BackendId;
+
+/// How often the leader asks each voter for its free space.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the bytes of a store that are kept for metadata and for uploads that are under way.
+fn reserve_of(capacity: u64) -> u64 {
+    (capacity / 20).clamp(16 << 20, 1 << 30).min(capacity / 4)
+}
+
+/// The uploads to one store since its last report, in bytes.
+#[derive(Default)]
+struct Uploads {
+    running: u64,
+    ended: u64,
+    asked_at: Option<Instant>,
+    is_asking: bool,
+}
+
+/// The space of one reachable voter.
+struct Voter {
+    id: BackendId,
+    free: u64,
+    reserve: u64,
+}
+
+impl Voter {
+    fn room_for_writes(&self) -> u64 {
+        self.free.saturating_sub(self.reserve)
+    }
+
+    fn has_room_for_uploads(&self) -> bool {
+        self.free > self.reserve / 2
+    }
+}
+
+/// The reachable voters, which are at least a majority.
+struct Voters {
+    reachable: Vec<Voter>,
+    majority: usize,
+}
+
+impl Voters {
+    fn is_majority(&self, counts: impl Fn(&Voter) -> bool) -> bool {
+        self.reachable.iter().filter(|voter| counts(voter)).count() >= self.majority
+    }
+
+    /// Every voter gets every byte, so writes end when the smallest of the best majority is full.
+    fn room_for_writes(&self) -> u64 {
+        let mut rooms: Vec<u64> = self.reachable.iter().map(Voter::room_for_writes).collect();
+        rooms.sort_unstable();
+        rooms[rooms.len() - self.majority]
+    }
+}
+
+/// The space that a leader's voting stores have for file data. Without voters it sets no limit.
+pub(crate) struct VoterSpace {
+    registry: Arc<Registry>,
+    uploads: Mutex<BTreeMap<BackendId, Uploads>>,
+    /// The last result of [`Self::room`], which spares most writes its computation.
+    last_room: AtomicU64,
+}
+
+impl VoterSpace {
+    pub fn new(registry: &Arc<Registry>) -> Arc<Self> {
+        Arc::new(Self {
+            registry: Arc::clone(registry),
+            uploads: Mutex::default(),
+            last_room: AtomicU64::new(u64::MAX),
+        })
+    }
+
+    /// Returns `None` unless this session leads voters and reaches a majority of them.
+    fn voters(&self) -> Option<Voters> {
+        let voting = &self.registry.voting;
+        if !voting.is_enforced() {
+            return None;
+        }
+        let set = voting.known()?;
+        let places = self.registry.places();
+
+        let uploads = self.uploads.lock();
+        let voter = |place: &Candidate| {
+            let (capacity, reported) = place.space.unwrap_or((0, u64::MAX));
+            let unreported = uploads.get(&place.id).map_or(0, |one| one.running + one.ended);
+            let is_full = place.state == BackendState::Full || place.stopped;
+            let free = if is_full { 0 } else { reported.saturating_sub(unreported) };
+            Voter { id: place.id.clone(), free, reserve: reserve_of(capacity) }
+        };
+        let known = set.voters.values().filter_map(|id| places.get(id));
+        let reachable: Vec<Voter> = known.filter(|place| place.readable).map(voter).collect();
+
+        let majority = set.majority();
+        (majority > 0 && reachable.len() >= majority).then_some(Voters { reachable, majority })
+    }
+
+    /// Returns how many more bytes can be written, if there are voters.
+    pub fn room(&self) -> Option<u64> {
+        let room = self.voters().map(|voters| voters.room_for_writes());
+        self.last_room.store(room.unwrap_or(u64::MAX), Ordering::Relaxed);
+        room
+    }
+
+    /// Returns whether a write of `bytes` leaves the reserve alone.
+    pub fn admits(&self, bytes: u64) -> bool {
+        self.last_room.load(Ordering::Relaxed) >= bytes
+            || self.room().is_none_or(|room| room >= bytes)
+    }
+
+    /// Returns whether too few voters hold a content of `bytes` or have room for it.
+    pub fn is_too_small_for(&self, bytes: u64, holds: impl Fn(&BackendId) -> bool) -> bool {
+        let fits = |voter: &Voter| voter.room_for_writes() >= bytes || holds(&voter.id);
+        !self.admits(bytes) && self.voters().is_some_and(|voters| !voters.is_majority(fits))
+    }
+
+    /// Turns a level that was not reached into the error of a full backend, if the backends lack the
+    /// space for `bytes`. That also applies without voters.
+    pub fn explain(
+        &self,
+        error: ReplicationError,
+        policy: &Policy,
+        bytes: u64,
+    ) -> ReplicationError {
+        let ReplicationError::BelowLevel { want, .. } = &error else { return error };
+
+        let is_cause = if self.registry.voting.is_enforced() {
+            !self.admits(bytes.max(1))
+        } else {
+            let places = self.registry.places();
+            let none = DomainSet::default();
+            let with_full_ones = places.with(&none, policy, |place| {
+                !place.paused && (place.available || place.state == BackendState::Full)
+            });
+            places.reachable(&none, bytes, policy) < *want && with_full_ones >= *want
+        };
+        if !is_cause {
+            return error;
+        }
+        BackendError::new(ErrorKind::Full, format!("the backends are full: {error}")).into()
+    }
+
+    /// Asks the voters whose report is due for their free space. Never blocks.
+    pub fn request_reports(self: &Arc<Self>, bridge: &Bridge) {
+        let Some(voters) = self.voters() else {
+            return self.last_room.store(u64::MAX, Ordering::Relaxed);
+        };
+
+        for Voter { id, .. } in voters.reachable {
+            let Some(backend) = self.registry.get(&id) else { continue };
+            let Some(included) = self.begin_report(&id) else { continue };
+            let this = Arc::clone(self);
+            bridge.spawn(async move {
+                let included = match backend.usage().await {
+                    Ok(usage) => {
+                        this.registry.set_usage(&id, usage);
+                        included
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, backend = %id, "cannot query a store's free space");
+                        0
+                    }
+                };
+                this.change_uploads(&id, |uploads| {
+                    uploads.ended -= included;
+                    uploads.is_asking = false;
+                });
+            });
+        }
+    }
+
+    /// Returns the uploaded bytes that a report from now includes, or `None` if none is due.
+    fn begin_report(&self, id: &BackendId) -> Option<u64> {
+        let mut all = self.uploads.lock();
+        let uploads = all.entry(id.clone()).or_default();
+        if uploads.is_asking || uploads.asked_at.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+            return None;
+        }
+
+        uploads.is_asking = true;
+        uploads.asked_at = Some(Instant::now());
+        Some(uploads.ended)
+    }
+
+    fn change_uploads(&self, id: &BackendId, change: impl FnOnce(&mut Uploads)) {
+        change(self.uploads.lock().entry(id.clone()).or_default());
+        self.room();
+    }
+
+    /// Returns the middleware for uploads of file data to `id`, if that is in the in-sync set. A store
+    /// that is catching up gets only what the others have had room for.
+    pub(super) fn gate(self: &Arc<Self>, id: &BackendId) -> Option<SpaceGate> {
+        let is_member = self.registry.voting.in_sync().values().any(|member| member == id);
+        is_member.then(|| SpaceGate {
+            space: Arc::clone(self),
+            id: id.clone(),
+            has_refused: Arc::default(),
+        })
+    }
+}
+
+/// Counts the uploads to one store, and refuses those that would use up its reserve.
+#[derive(Clone)]
+pub(super) struct SpaceGate {
+    space: Arc<VoterSpace>,
+    id: BackendId,
+    has_refused: Arc<AtomicBool>,
+}
+
+impl SpaceGate {
+    /// Returns whether an error may be this gate's, which says nothing about the store's health.
+    pub fn is_source_of(&self, error: &BackendError) -> bool {
+        error.kind == ErrorKind::Full && self.has_refused.load(Ordering::Acquire)
+    }
+
+    fn is_closed_now(&self) -> bool {
+        self.space.voters().is_some_and(|voters| {
+            let is_short = |voter: &Voter| voter.id == self.id && !voter.has_room_for_uploads();
+            voters.reachable.iter().any(is_short)
+                && !voters.is_majority(Voter::has_room_for_uploads)
+        })
+    }
+}
+
+/// Counts an upload as running until it is dropped.
+struct RunningUpload<'g> {
+    gate: &'g SpaceGate,
+    bytes: u64,
+    is_sent: bool,
+}
+
+impl Drop for RunningUpload<'_> {
+    fn drop(&mut self) {
+        self.gate.space.change_uploads(&self.gate.id, |uploads| {
+            uploads.running -= self.bytes;
+            uploads.ended += if self.is_sent { self.bytes } else { 0 };
+        });
+    }
+}
+
+#[async_trait]
+impl Around for SpaceGate {
+    async fn around<T: Send + 'static>(
+        &self,
+        operation: Operation,
+        bytes: u64,
+        attempt: Attempt<'_, T>,
+    ) -> Result<T, BackendError> {
+        if !matches!(operation, Operation::Put | Operation::PutMany) {
+            return attempt().await;
+        }
+
+        // Count it first, so that concurrent uploads cannot all take the last free bytes.
+        self.space.change_uploads(&self.id, |uploads| uploads.running += bytes);
+        let mut upload = RunningUpload { gate: self, bytes, is_sent: false };
+        if self.is_closed_now() {
+            self.has_refused.store(true, Ordering::Release);
+            let text = "the voting stores have only their reserve for metadata left; delete files \
+                        and run `cairn gc --run --no-grace`, or enlarge their disks";
+            return Err(BackendError::new(ErrorKind::Full, text));
+        }
+
+        upload.is_sent = true;
+        let result = attempt().await;
+        drop(upload);
+        result
+    }
+}

@@ -1,0 +1,3 @@
+//! How much a cluster holds, and where its nodes read from.
+
+mod full_stores;
