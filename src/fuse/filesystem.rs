@@ -20,6 +20,7 @@ use super::decode::{caller, create_options, name, new_node, open_options, positi
 use super::ioctl::Ioctl;
 use super::locks::{decode_lock, send_conflict};
 use super::owners::Owners;
+use super::pages::StalePages;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
@@ -48,6 +49,7 @@ pub(super) struct CairnFs {
     pub readdirplus: ReaddirplusHeuristic,
     pub passthrough: Option<Passthrough>,
     pub owners: Owners,
+    pub stale_pages: Arc<StalePages>,
 }
 
 impl CairnFs {
@@ -404,7 +406,12 @@ impl Filesystem for CairnFs {
         }
         let call = Call::new("read", request);
         let response = self.fs.read(position(ino, handle, offset), size as usize);
-        self.requests.complete(call, response, reply, |reply, bytes| reply.data(&bytes));
+        let waits = !matches!(response, Response::Ready(_));
+        let waiting = waits.then(|| self.stale_pages.waiting_read(Ino(ino.0)));
+        self.requests.complete(call, response, reply, move |reply, bytes| {
+            reply.data(&bytes);
+            drop(waiting);
+        });
     }
 
     fn write(

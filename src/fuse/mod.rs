@@ -12,6 +12,7 @@ mod filesystem;
 mod ioctl;
 mod locks;
 mod owners;
+mod pages;
 mod passthrough;
 mod readdirplus;
 mod rehearsal;

@@ -13,6 +13,7 @@ use rustix::mount::UnmountFlags;
 use super::busy_poll::BusyPoll;
 use super::filesystem::CairnFs;
 use super::owners::Owners;
+use super::pages::StalePages;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
@@ -76,7 +77,10 @@ impl Session {
     }
 }
 
-struct Kernel(Notifier);
+struct Kernel {
+    notifier: Notifier,
+    stale_pages: Arc<StalePages>,
+}
 
 impl KernelCache for Kernel {
     fn invalidate_attributes(&self, ino: Ino) {
@@ -90,12 +94,16 @@ impl KernelCache for Kernel {
         // request (fs/fuse/readdir.c), so dropping them is safe.
         self.invalidate(directory, 0);
     }
+
+    fn invalidate_data(&self, ino: Ino) {
+        self.stale_pages.invalidate(ino);
+    }
 }
 
 impl Kernel {
     fn invalidate(&self, ino: Ino, from: i64) {
         // ENOENT means that the kernel has not cached the inode.
-        if let Err(error) = self.0.inval_inode(INodeNo(ino.0), from, 0) {
+        if let Err(error) = self.notifier.inval_inode(INodeNo(ino.0), from, 0) {
             tracing::trace!(%error, "nothing to invalidate");
         }
     }
@@ -232,6 +240,7 @@ pub(crate) fn mount_active(
         Some(fs) => Arc::<ForwardingVfs>::clone(fs),
         None => Arc::<ActiveVfs>::clone(active),
     };
+    let stale_pages = Arc::new(StalePages::default());
     let filesystem = CairnFs {
         fs: Arc::clone(&fs),
         active: Arc::clone(active),
@@ -242,6 +251,7 @@ pub(crate) fn mount_active(
         // A file that another machine writes is not immutable.
         passthrough: (options.passthrough && !fs.is_shared()).then(Passthrough::new),
         owners: Owners(owners),
+        stale_pages: Arc::clone(&stale_pages),
     };
     let spawn = move |session: fuser::Session<CairnFs>| {
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);
@@ -270,7 +280,8 @@ pub(crate) fn mount_active(
         let _reopened = Reopened::at(mountpoint).map_err(|e| failed(mountpoint, e.to_string()))?;
         fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)?
     };
-    vfs.set_kernel_cache(Arc::new(Kernel(background.notifier())));
+    stale_pages.connect(background.notifier());
+    vfs.set_kernel_cache(Arc::new(Kernel { notifier: background.notifier(), stale_pages }));
     // INIT is complete and the threads are serving requests. No call here may wait for a reply from
     // this mount. If the process were killed meanwhile, it could neither reply nor exit, because
     // the kernel waits for requests that were already read.

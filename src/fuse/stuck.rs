@@ -17,6 +17,9 @@ use crate::runtime::own_mount::MountProbe;
 /// How long a mount may take for a request that no backend delays.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// The kernel functions in which a thread waits for a reply, or for a page that a read has locked.
+const FUSE_WAITS: [&str; 4] = ["request_wait", "folio_wait", "wait_on_page", "lock_page"];
+
 /// Returns whether the daemon of `volume` has been killed, and one of its threads waits for FUSE.
 fn is_stuck(volume: &Path) -> Option<bool> {
     let lock = fs::read_to_string(volume.join("lock")).ok()?;
@@ -26,7 +29,8 @@ fn is_stuck(volume: &Path) -> Option<bool> {
 
     let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
     let waits = |thread: fs::DirEntry| {
-        fs::read_to_string(thread.path().join("wchan")).is_ok_and(|at| at.contains("request_wait"))
+        let function = fs::read_to_string(thread.path().join("wchan")).unwrap_or_default();
+        FUSE_WAITS.iter().any(|name| function.contains(name))
     };
     Some(is_killed && threads.any(waits))
 }

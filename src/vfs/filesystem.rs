@@ -11,6 +11,7 @@ use super::cut::restore_point::PointMaker;
 use super::cut::seal::Cuts;
 use super::error::{Result, VfsError};
 use super::handle::HandleId;
+use super::node::Node;
 use super::ops::attr::Attributes;
 use super::ops::dir::Directories;
 use super::ops::directory_cid::CidCalculator;
@@ -256,6 +257,19 @@ impl Vfs {
         self.shared
             .handles
             .take_over(&old.shared.handles, |handle| self.files.reopen(&old.files, handle));
+
+        // A new leader may have applied further changes, or lack some.
+        for before in old.shared.nodes.all() {
+            let ino = before.ino;
+            let is_same = |now: Arc<Node>| {
+                now.row().content == before.row().content
+                    && before.pending.get().is_none()
+                    && [old, self].iter().all(|vfs| vfs.base.following.patched(ino).is_none())
+            };
+            if !self.shared.nodes.get(ino).is_none_or(is_same) {
+                self.base.kernel.invalidate_data(ino);
+            }
+        }
     }
 
     /// Like [`Vfs::set_policy_at`], but updates the existing pins before returning. Returns their

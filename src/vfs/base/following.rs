@@ -1,10 +1,11 @@
 //! The filesystem of a follower, whose tree changes without any request from its kernel.
 //!
 //! An update becomes visible at one moment. Before it, the kernel's attributes of the changing inodes
-//! are invalidated, and no reply may be cached until it has ended. Names and pages are never invalidated
-//! by notification, because that can block behind a request to this daemon, and would then keep a killed
-//! daemon from exiting. Names and listings are not cached instead, and the kernel drops a file's pages
-//! when it sees a new modification time (see `ActiveVfs::revalidate`).
+//! are invalidated, and no reply may be cached until it has ended. Names are never invalidated by
+//! notification, because that can block behind a request to this daemon, and would then keep a killed
+//! daemon from exiting. Names and listings are not cached instead. Before a `read`, the kernel drops a
+//! file's pages if it sees a new modification time (see `ActiveVfs::revalidate`). A memory mapping makes
+//! no such check, so the pages of open files are also invalidated after the update.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -121,8 +122,10 @@ impl FollowedTree {
         }
     }
 
-    /// Reloads the open files. One that the writer has deleted keeps its last content.
-    fn reload_open_files(&self, files: &mut PatchedFiles) -> Result<(), MetadataError> {
+    /// Reloads the open files. One that the writer has deleted keeps its last content. Returns
+    /// those whose data has changed.
+    fn reload_open_files(&self, files: &mut PatchedFiles) -> Result<Vec<Ino>, MetadataError> {
+        let mut changed = Vec::new();
         for node in self.nodes.all() {
             let known = node.row();
             let record = match self.tree.inode(node.ino) {
@@ -135,11 +138,18 @@ impl FollowedTree {
             {
                 files.entry(node.ino).or_insert(patched);
             }
+
+            let old_patches = self.patched(node.ino);
+            let has_new_patches =
+                files.get(&node.ino).map(Arc::as_ptr) != old_patches.as_ref().map(Arc::as_ptr);
+            if has_new_patches || record.content != known.content {
+                changed.push(node.ino);
+            }
             if record != known {
                 node.state.write().apply_stored_record(record);
             }
         }
-        Ok(())
+        Ok(changed)
     }
 }
 
@@ -176,10 +186,13 @@ impl TreeReader for FollowedTree {
         self.inode_cache.invalidate_all();
         self.directory_cids.invalidate_all();
         let mut files = committed?;
-        self.reload_open_files(&mut files)?;
+        let changed = self.reload_open_files(&mut files)?;
         self.note_deletions(following)?;
         *following.files.write() = files;
         self.locks.wake_readers();
+        for ino in changed {
+            self.kernel.invalidate_data(ino);
+        }
         Ok(())
     }
 }

@@ -20,6 +20,11 @@ pub trait KernelCache: Send + Sync {
     fn invalidate_attributes(&self, ino: Ino);
     /// Invalidates the listing of a directory whose entries have changed.
     fn invalidate_listing(&self, directory: Ino);
+    /// Invalidates the pages of a file that another machine has changed, also those that are mapped.
+    /// This may take effect after the call. The default invalidates only the attributes.
+    fn invalidate_data(&self, ino: Ino) {
+        self.invalidate_attributes(ino);
+    }
 }
 
 component! {
@@ -43,6 +48,13 @@ impl KernelCaches {
     pub fn invalidate_attributes(&self, ino: Ino) {
         if let Some(kernel) = self.kernel.read().as_ref() {
             kernel.invalidate_attributes(ino);
+        }
+    }
+
+    /// Has the kernel drop its pages of `ino` soon. Call it once reads return the new data. Never blocks.
+    pub fn invalidate_data(&self, ino: Ino) {
+        if let Some(kernel) = self.kernel.read().as_ref() {
+            kernel.invalidate_data(ino);
         }
     }
 

@@ -1,3 +1,4 @@
 //! How much a cluster holds, and where its nodes read from.
 
 mod full_stores;
+mod mappings;

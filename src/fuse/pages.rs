@@ -1,0 +1,106 @@
+//! Drops the kernel's pages of files that another machine has changed, for memory mappings.
+//!
+//! The notification waits for each page that a read has locked, and cannot be killed. If the daemon
+//! were killed meanwhile, that read would get no reply, and the process could not exit. So it is sent
+//! from a thread that serves no requests, and only while no read of the file waits for a backend.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::{Arc, OnceLock};
+
+use fuser::{INodeNo, Notifier};
+use parking_lot::Mutex;
+
+use crate::runtime::Worker;
+use crate::types::Ino;
+
+#[derive(Default)]
+struct State {
+    /// The files to invalidate, oldest first. Each is open, and is listed once.
+    queue: VecDeque<Ino>,
+    queued: HashSet<Ino>,
+    /// The number of reads that wait, by file.
+    waiting_reads: HashMap<Ino, usize>,
+    has_thread: bool,
+}
+
+#[derive(Default)]
+pub(super) struct StalePages {
+    notifier: OnceLock<Notifier>,
+    state: Mutex<State>,
+}
+
+/// Postpones the invalidation of a file until it is dropped.
+pub(super) struct WaitingRead {
+    pages: Arc<StalePages>,
+    ino: Ino,
+}
+
+impl StalePages {
+    pub fn connect(&self, notifier: Notifier) {
+        self.notifier.get_or_init(|| notifier);
+    }
+
+    /// Has a file's pages dropped soon. Never blocks.
+    pub fn invalidate(self: &Arc<Self>, ino: Ino) {
+        let mut state = self.state.lock();
+        if state.queued.insert(ino) {
+            state.queue.push_back(ino);
+        }
+        self.start_thread(&mut state);
+    }
+
+    pub fn waiting_read(self: &Arc<Self>, ino: Ino) -> WaitingRead {
+        *self.state.lock().waiting_reads.entry(ino).or_default() += 1;
+        WaitingRead { pages: Arc::clone(self), ino }
+    }
+
+    fn start_thread(self: &Arc<Self>, state: &mut State) {
+        if state.has_thread {
+            return;
+        }
+
+        let this = Arc::clone(self);
+        match Worker::new("cairn-pages").run(move || this.notify_kernel()) {
+            Ok(()) => state.has_thread = true,
+            Err(error) => tracing::warn!(%error, "cannot start a thread; mappings stay stale"),
+        }
+    }
+
+    fn notify_kernel(&self) {
+        while let Some(ino) = self.take_next() {
+            let sent = self.notifier.get().map(|kernel| kernel.inval_inode(INodeNo(ino.0), 0, 0));
+            // ENOENT means that the kernel has not cached the inode.
+            if let Some(Err(error)) = sent {
+                tracing::trace!(%error, "nothing to invalidate");
+            }
+        }
+    }
+
+    /// Returns the next file that no read waits for. After `None`, the thread must end.
+    fn take_next(&self) -> Option<Ino> {
+        let mut state = self.state.lock();
+        let position = state.queue.iter().position(|ino| !state.waiting_reads.contains_key(ino));
+        state.has_thread = position.is_some();
+
+        let ino = state.queue.remove(position?)?;
+        state.queued.remove(&ino);
+        Some(ino)
+    }
+}
+
+impl Drop for WaitingRead {
+    fn drop(&mut self) {
+        let mut state = self.pages.state.lock();
+        let Entry::Occupied(mut reads) = state.waiting_reads.entry(self.ino) else { return };
+        *reads.get_mut() -= 1;
+        if *reads.get() > 0 {
+            return;
+        }
+
+        reads.remove();
+        if state.queued.contains(&self.ino) {
+            self.pages.start_thread(&mut state);
+        }
+    }
+}
