@@ -418,6 +418,11 @@ impl Replicator {
         self.shared.fetcher.is_bringing()
     }
 
+    /// See [`Fetcher::is_cut_off`].
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.shared.fetcher.is_cut_off()
+    }
+
     /// Returns the replica locations of the pin `root`.
     ///
     /// # Errors

@@ -465,6 +465,16 @@ impl Fetcher {
         Ok(data)
     }
 
+    /// Returns whether this node knows no leader and reaches no majority of the voters. Nothing that
+    /// its backends lack can arrive then.
+    pub fn is_cut_off(&self) -> bool {
+        let Some(set) = self.registry.voting.known() else { return false };
+        let reachable = set.voters.values().filter(|id| self.registry.get(id).is_some()).count();
+
+        reachable < set.majority()
+            && self.registry.peers().is_some_and(|peers| peers.leader_problem().is_some())
+    }
+
     /// Reads a block from the backends, or else from a cluster's other nodes. A follower may learn of a
     /// file before its upload has ended, and then waits for it.
     async fn read_anywhere(
@@ -495,7 +505,7 @@ impl Fetcher {
             if outcome.answer.is_ok() || !may_arrive {
                 return outcome;
             }
-            if start.elapsed() >= UPLOAD_WAIT {
+            if start.elapsed() >= UPLOAD_WAIT || self.is_cut_off() {
                 let cause = "the writer has not finished uploading its file; try again later";
                 let answer = outcome.answer.map_err(|tried| format!("{cause} ({tried})"));
                 return ReadOutcome { answer, ..outcome };

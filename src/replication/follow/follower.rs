@@ -111,6 +111,8 @@ pub(super) struct Tail {
     owners: Owners,
     pub prefetch: mirror::Prefetch,
     files: PatchedFiles,
+    /// Some backend has been read in this session.
+    has_polled: bool,
     /// The tree is being turned into a writer's, and takes no more updates.
     pub is_finished: bool,
 }
@@ -131,6 +133,10 @@ pub(crate) struct Follower {
 /// Returns the last record of the manifest's own writer that it contains.
 fn position_of(manifest: &Manifest) -> u64 {
     manifest.versions.get(&manifest.writer.stream().to_string()).copied().unwrap_or(0)
+}
+
+fn lacks_patches(files: &PatchedFiles) -> bool {
+    files.values().any(|one| one.missing_since.is_some())
 }
 
 fn folder(checkpoints: &Path) -> PathBuf {
@@ -266,6 +272,27 @@ impl Follower {
         outcome.map(|problem| problem.is_none())
     }
 
+    /// Downloads the patches that the tree's files lack, and applies nothing newer. A power cut can
+    /// take them, because the spool is not synced.
+    pub fn restore_patches(&self, poll: &Poll<'_>) -> Result<()> {
+        let mut tail = self.tail.lock();
+        // A committed file whose patches are missing is not among the files.
+        let may_lack_some = !tail.has_polled && self.namespace.chains.count() > 0;
+        if tail.is_finished || !(may_lack_some || lacks_patches(&tail.files)) {
+            return Ok(());
+        }
+        self.read_backends(&mut tail, poll)?;
+
+        let mut reload = || {
+            tail.files = patched_files(&self.namespace, &self.spool.lock(), &tail.files)?;
+            Ok(tail.files.clone())
+        };
+        match poll.reader {
+            Some(reader) => reader.publish(&mut reload),
+            None => reload().map(drop),
+        }
+    }
+
     /// Returns what keeps the tree from being current, if anything.
     fn update_locked(&self, tail: &mut Tail, poll: &Poll<'_>) -> Result<Option<&'static str>> {
         if tail.is_finished {
@@ -305,9 +332,7 @@ impl Follower {
         if loses_records && !poll.is_final {
             return Ok(Some("journal records are missing"));
         }
-        let is_waiting =
-            |files: &PatchedFiles| files.values().any(|one| one.missing_since.is_some());
-        if newer.is_some() || record != now.record || is_waiting(&tail.files) {
+        if newer.is_some() || record != now.record || lacks_patches(&tail.files) {
             let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
             let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
             if newer.is_some() {
@@ -345,7 +370,7 @@ impl Follower {
         Ok(if is_short {
             Some("the next journal record needs an earlier record or a checkpoint")
         } else {
-            is_waiting(&tail.files).then_some("some files' latest changes are on no backend yet")
+            lacks_patches(&tail.files).then_some("some files' latest changes are on no backend yet")
         })
     }
 
@@ -382,7 +407,10 @@ impl Follower {
             _ if !has_current => {
                 Err(BackendError::new(ErrorKind::Unavailable, Tombstone::ONLY_REMOVED).into())
             }
-            _ => Ok(sources),
+            _ => {
+                tail.has_polled = true;
+                Ok(sources)
+            }
         }
     }
 

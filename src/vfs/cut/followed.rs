@@ -20,7 +20,7 @@ use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::{Errno, Result, VfsError};
 use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::{ContentReader, PATCH_WAIT};
+use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
@@ -60,7 +60,7 @@ impl FollowerCuts {
             else {
                 break (view, files);
             };
-            if start.elapsed() >= PATCH_WAIT {
+            if self.reader.are_patches_overdue(start.elapsed()) {
                 let path = self.inodes.event_subject(*ino);
                 let text = format!(
                     "the latest changes to {path} are on no backend that this machine reaches"

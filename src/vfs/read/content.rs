@@ -27,7 +27,9 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
 /// How long a read waits for patches that are on no backend yet.
-pub(crate) const PATCH_WAIT: Duration = Duration::from_mins(1);
+const PATCH_WAIT: Duration = Duration::from_mins(1);
+/// The same on a node that is cut off from its cluster, where only its own store can have them.
+const LONE_PATCH_WAIT: Duration = Duration::from_secs(5);
 /// Open files with at most this many leaves cache their leaf list (80 bytes per leaf: 5 MiB for 64
 /// GiB).
 const MAX_LISTED_LEAVES: u64 = 65_536;
@@ -414,11 +416,19 @@ impl ContentReader {
             let Some(file) = self.following.patched(ino) else { return Ok(None) };
             match file.missing_since {
                 None => break file,
-                Some(since) if since.elapsed() >= PATCH_WAIT => return Err(Errno::IO.into()),
+                Some(since) if self.are_patches_overdue(since.elapsed()) => {
+                    return Err(Errno::IO.into());
+                }
                 Some(_) => self.locks.await_commit(updated)?,
             }
         };
         self.read_patched_file(&file, offset, buf).map(Some)
+    }
+
+    /// Returns whether a wait for patches that have been missing for this long should end.
+    pub fn are_patches_overdue(&self, missing_for: Duration) -> bool {
+        missing_for >= PATCH_WAIT
+            || (missing_for >= LONE_PATCH_WAIT && self.replicator.is_cut_off())
     }
 
     /// Reads one state of a follower's file, whose patches must all have arrived.

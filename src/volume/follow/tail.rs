@@ -43,10 +43,45 @@ impl Volume {
             .map_err(failed)
     }
 
+    /// Keeps the last known state readable, and lets the reads that wait for an update check again.
+    fn serve_without_leader(&self) {
+        let _updating = self.updating.read();
+        let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
+        else {
+            return;
+        };
+
+        let mut backends = self.registry.reachable();
+        self.registry.voting.liveness.impatient(&mut backends);
+        // The watermark is the tree's own position, because a newer one may be unacknowledged.
+        let progress = follower.progress();
+        let restored = progress.head.map_or(Ok(()), |head| {
+            let shown = Watermark {
+                stream: head.manifest.writer.stream(),
+                checkpoint: head.manifest.sequence,
+                record: progress.record,
+                stores: Vec::new(),
+            };
+            follower.restore_patches(&Poll {
+                backends: &backends,
+                scope: Scope::UpTo(&shown),
+                bridge: &self.bridge,
+                reader: Some(self.vfs.base.following.as_ref()),
+                is_final: false,
+                failed: &|id, error| tracing::debug!(%error, backend = %id, "cannot read the journal"),
+            })
+        });
+        if let Err(error) = restored {
+            tracing::debug!(%error, "cannot download the missing patches; retrying");
+        }
+
+        self.vfs.base.locks.wake_readers();
+    }
+
     /// Applies the writer's new changes. Returns whether the tree then has every change that the
     /// reachable backends had at the time of the call.
     pub(crate) fn catch_up(&self) -> Result<bool> {
-        let watermark = self.watermark()?;
+        let watermark = self.watermark().inspect_err(|_| self.serve_without_leader())?;
         let _updating = self.updating.read();
         let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
         else {

@@ -1,4 +1,5 @@
 //! How much a cluster holds, and where its nodes read from.
 
 mod full_stores;
+mod lone_node;
 mod mappings;
