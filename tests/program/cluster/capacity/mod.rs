@@ -3,3 +3,4 @@
 mod full_stores;
 mod lone_node;
 mod mappings;
+mod minio;
