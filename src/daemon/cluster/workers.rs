@@ -61,6 +61,10 @@ impl Peers for Workers {
         select_ok(reads).await.ok().map(|(data, _)| data)
     }
 
+    fn own_store(&self) -> Option<&str> {
+        self.node.options.store.is_some().then_some(self.node.id.as_str())
+    }
+
     fn send_record(&self, sequence: u64, record: &Bytes) {
         let mut by_record = self.copies.by_record.lock();
         if by_record.len() >= COUNTED_RECORDS {

@@ -21,6 +21,7 @@ use super::demand_budget::DemandBudget;
 use super::hedge_budget::HedgeBudget;
 use super::hedged_read::{HedgedRead, ReadOutcome};
 use super::local_writer::LocalWriter;
+use super::own_store::prefer_own_store;
 use super::pack_locks::PackLocks;
 use super::replica_locations::Whereabouts;
 use super::verifier::Verifier;
@@ -488,8 +489,9 @@ impl Fetcher {
         let start = Instant::now();
         let mut pause = UPLOAD_POLL;
         loop {
-            let places =
+            let mut places =
                 self.registry.sources(wanted.bytes, whereabouts, strategy == Strategy::Cost);
+            prefer_own_store(&self.registry, &mut places);
             let mut outcome =
                 HedgedRead::new(self, wanted, is_prefetch, urgent.clone()).run(places).await;
             // A failover rolls back data that is on no backend, so no peer may show it.

@@ -7,6 +7,7 @@ mod hedge_budget;
 mod hedged_read;
 mod local_writer;
 mod neighbours;
+mod own_store;
 mod pack_locks;
 pub(super) mod prefetch;
 pub(super) mod replica_locations;

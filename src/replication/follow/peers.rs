@@ -30,6 +30,9 @@ pub(crate) trait Peers: Send + Sync {
     /// Returns a block from the local store of any peer. The caller verifies it.
     async fn block(&self, id: &Cid) -> Option<Bytes>;
 
+    /// Returns the name of this node, if it serves a store.
+    fn own_store(&self) -> Option<&str>;
+
     /// Queues a journal record for every worker. Never blocks.
     fn send_record(&self, sequence: u64, record: &Bytes);
 

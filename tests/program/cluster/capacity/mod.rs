@@ -4,3 +4,4 @@ mod full_stores;
 mod lone_node;
 mod mappings;
 mod minio;
+mod own_store;
