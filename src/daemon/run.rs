@@ -32,8 +32,6 @@ use crate::volume::mountpoint::present_path;
 use crate::volume::startup::{Intent, NodeOptions, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
-/// How often a follower outside a cluster reads the backends by default.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stopping daemon waits for the replication queue to drain. The next mount resumes the
 /// remaining work.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -137,7 +135,7 @@ impl Daemon {
         start_workers(volume, self.state.mountpoint.clone())?;
         if volume.follower.is_some() || self.cluster.is_some() {
             let interval = if let Sharing::Follow(interval) = sharing { *interval } else { None };
-            tail::start(&self.state, interval.unwrap_or(POLL_INTERVAL)).map_err(failed)?;
+            tail::start(&self.state, interval).map_err(failed)?;
         }
         Ok(())
     }

@@ -12,17 +12,66 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const FORWARDING_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of a cluster's node while no leader tells it of changes.
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The default interval outside a cluster, and what it grows to while the follower is idle.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval is this many times shorter than the idle time so far.
+const IDLE_DIVISOR: u32 = 4;
+/// How soon an idle follower notices that it is used.
+const USE_CHECK: Duration = Duration::from_millis(500);
 
-/// Starts the thread. Outside a cluster, it reads the backends every `interval`.
-pub(super) fn start(state: &Arc<DaemonState>, interval: Duration) -> std::io::Result<()> {
+/// Slows the polling of a follower while nothing changes and nobody reads.
+struct Idleness {
+    since: Instant,
+    sequence: Option<u64>,
+}
+
+impl Idleness {
+    /// Records an update. One that failed ends the idleness too, so that the status soon tells why.
+    fn note_update(&mut self, sequence: Option<u64>, is_current: bool) {
+        if std::mem::replace(&mut self.sequence, sequence) != sequence || !is_current {
+            self.since = Instant::now();
+        }
+    }
+
+    /// Waits until the update after the one of `started` is due. Returns true if the daemon stops.
+    fn wait(&mut self, state: &DaemonState, started: Instant, shortest: Duration) -> bool {
+        loop {
+            if state.volume().is_ok_and(|volume| volume.vfs.base.following.take_use()) {
+                self.since = Instant::now();
+            }
+
+            let idle_time = started.saturating_duration_since(self.since);
+            let interval = (idle_time / IDLE_DIVISOR).clamp(shortest, IDLE_INTERVAL);
+            let left = interval.saturating_sub(started.elapsed());
+            let has_stopped = state.stop_signal.triggered.wait(left.min(USE_CHECK));
+            if has_stopped || left <= USE_CHECK {
+                return has_stopped;
+            }
+        }
+    }
+}
+
+/// The time from the start of one update to the next.
+enum Pause {
+    Fixed(Duration),
+    /// It grows while the follower is idle.
+    AtLeast(Duration),
+}
+
+/// Starts the thread. Outside a cluster, it reads the backends every `interval`, if that is given.
+pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std::io::Result<()> {
     let state = Arc::clone(state);
     Worker::new("cairn-follow").run(move || {
         let (mut seen, mut is_failing) = (None, false);
+        let mut idleness = Idleness { since: Instant::now(), sequence: None };
         let stop = &state.stop_signal.triggered;
         while let Ok(volume) = state.volume() {
             let started = Instant::now();
             let follower = volume.follower.as_ref().map(Arc::downgrade);
             let updated = volume.catch_up();
+            let sequence = volume.follower.as_ref().map(|one| one.progress().sequence());
+            idleness.note_update(sequence, matches!(updated, Ok(true)));
             drop(volume);
             match (std::mem::replace(&mut is_failing, updated.is_err()), &updated) {
                 (false, Err(error)) => tracing::warn!(%error, "cannot follow the writer; retrying"),
@@ -30,20 +79,27 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Duration) -> std::io::Re
                 _ => {}
             }
             let pause = match (state.node(), follower, updated) {
-                (_, None, _) | (Some(_), _, Ok(false)) => MIN_INTERVAL * 2,
+                (_, None, _) | (Some(_), _, Ok(false)) => Pause::Fixed(MIN_INTERVAL * 2),
                 (Some(node), Some(follower), Ok(true))
                     if node.await_change(&mut seen, &follower) =>
                 {
                     if node.forwards_writes() {
-                        FORWARDING_INTERVAL
+                        Pause::Fixed(FORWARDING_INTERVAL)
                     } else {
-                        MIN_INTERVAL
+                        Pause::Fixed(MIN_INTERVAL)
                     }
                 }
-                (Some(_), ..) => LEADERLESS_INTERVAL,
-                (None, ..) => interval.max(MIN_INTERVAL),
+                (Some(node), ..) if node.has_left() => Pause::AtLeast(LEADERLESS_INTERVAL),
+                (Some(_), ..) => Pause::Fixed(LEADERLESS_INTERVAL),
+                (None, ..) => interval.map_or(Pause::AtLeast(DEFAULT_INTERVAL), |interval| {
+                    Pause::Fixed(interval.max(MIN_INTERVAL))
+                }),
             };
-            if stop.wait(pause.saturating_sub(started.elapsed())) {
+            let has_stopped = match pause {
+                Pause::Fixed(interval) => stop.wait(interval.saturating_sub(started.elapsed())),
+                Pause::AtLeast(shortest) => idleness.wait(&state, started, shortest),
+            };
+            if has_stopped {
                 return;
             }
         }

@@ -9,6 +9,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -22,6 +23,7 @@ use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::external_creates::CreateScope;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::handle::HandleTable;
 use crate::vfs::node::NodeTable;
 use crate::vfs::shared::Shared;
 
@@ -39,6 +41,8 @@ struct Following {
     changing: Mutex<HashMap<Ino, LastState>>,
     /// Recently deleted inodes. A lookup may have found one just before, for an `open` that follows.
     deleted: RwLock<HashMap<Ino, LastState>>,
+    /// The tree was read since the last [`FollowedTree::take_use`].
+    was_read: AtomicBool,
 }
 
 struct LastState {
@@ -59,6 +63,7 @@ component! {
             shared.replicator.registry().is_following().then(Following::default),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        handles: Arc<HandleTable> = Arc::clone(&shared.handles),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
         kernel: Arc<KernelCaches> = Arc::clone(kernel),
@@ -73,7 +78,16 @@ impl FollowedTree {
 
     /// On a follower, returns a guard during which no update becomes visible. Call it with no lock held.
     pub fn stable_view(&self) -> Option<RwLockReadGuard<'_, ()>> {
-        self.following.as_ref().map(|following| following.barrier.read())
+        let following = self.following.as_ref()?;
+        following.was_read.store(true, Ordering::Relaxed);
+        Some(following.barrier.read())
+    }
+
+    /// Returns whether a follower's tree was read since the last call, or has an open file.
+    pub fn take_use(&self) -> bool {
+        self.following.as_ref().is_some_and(|following| {
+            following.was_read.swap(false, Ordering::Relaxed) || self.handles.count() > 0
+        })
     }
 
     /// Returns the patches of a follower's file, if its data must be read from them.
