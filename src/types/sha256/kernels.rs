@@ -1,4 +1,7 @@
-//! SHA-256 (FIPS 180-4) over vectors of 1, 4, 8 and 16 lanes.
+//! SHA-256 (FIPS 180-4) over vectors of 1, 4, 8 and 16 lanes, and the choice among the kernels.
+
+#[cfg(target_arch = "x86_64")]
+mod sha_pairs;
 
 type Chunk = [u8; 64];
 
@@ -34,14 +37,6 @@ const fn root_fractions<const N: usize>(degree: u32) -> [u32; N] {
     fractions
 }
 
-pub(super) fn has_sha_instructions() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    return is_x86_feature_detected!("sha");
-    // Other architectures have no vector kernel to compare with.
-    #[cfg(not(target_arch = "x86_64"))]
-    false
-}
-
 /// A kernel that this processor can run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Kernel(Instructions);
@@ -53,6 +48,8 @@ enum Instructions {
     Avx2,
     #[cfg(target_arch = "x86_64")]
     Avx512,
+    #[cfg(target_arch = "x86_64")]
+    ShaPairs,
 }
 
 impl Kernel {
@@ -76,6 +73,15 @@ impl Kernel {
         }
     }
 
+    /// Returns the kernel that uses the processor's SHA instructions, if it has them.
+    pub fn with_sha_instructions() -> Option<Self> {
+        #[cfg(target_arch = "x86_64")]
+        if is_x86_feature_detected!("sha") && is_x86_feature_detected!("ssse3") {
+            return Some(Self(Instructions::ShaPairs));
+        }
+        None
+    }
+
     pub fn lanes(self) -> usize {
         match self.0 {
             Instructions::Scalar => scalar::LANES,
@@ -83,6 +89,8 @@ impl Kernel {
             Instructions::Avx2 => avx2::LANES,
             #[cfg(target_arch = "x86_64")]
             Instructions::Avx512 => avx512::LANES,
+            #[cfg(target_arch = "x86_64")]
+            Instructions::ShaPairs => sha_pairs::LANES,
         }
     }
 
@@ -105,6 +113,11 @@ impl Kernel {
             #[cfg(target_arch = "x86_64")]
             Instructions::Avx512 => digests(messages, |state, lanes| unsafe {
                 avx512::compress(state, lanes);
+            }),
+            // SAFETY: `with_sha_instructions` has detected the instructions.
+            #[cfg(target_arch = "x86_64")]
+            Instructions::ShaPairs => digests(messages, |state, lanes| unsafe {
+                sha_pairs::compress(state, lanes);
             }),
         }
     }

@@ -18,16 +18,35 @@ use super::error::{Result, usage};
 const VARIABLE: &str = "CAIRN_SHA256";
 /// Shorter messages do not repay the wait for a batch.
 const MIN_BATCHED_BYTES: usize = 64 << 10;
-/// With less work than this many of the longest message, the idle lanes cost more than a kernel gains.
-const MIN_MESSAGES: usize = 3;
-const MIN_MESSAGES_WITH_SHA: usize = 8;
+/// The least work for which each kind of kernel gains more than its idle lanes cost, in percent of
+/// the longest message of the batch.
+const MIN_VECTOR_LOAD: usize = 300;
+const MIN_VECTOR_LOAD_WITH_SHA: usize = 1200;
+const MIN_PAIR_LOAD: usize = 150;
+
+/// A kernel, and the batches that it is used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Batcher {
+    kernel: Kernel,
+    min_load: usize,
+}
+
+impl Batcher {
+    /// Hashes the first of `messages`, which are sorted from the longest. Returns `None` if too many
+    /// lanes would be idle.
+    fn digests(self, messages: &[&[u8]]) -> Option<Vec<[u8; 32]>> {
+        let batch = &messages[..messages.len().min(self.kernel.lanes())];
+        let bytes: usize = batch.iter().map(|message| message.len()).sum();
+        let is_worthwhile = bytes * 100 / self.min_load >= batch[0].len().max(1);
+        is_worthwhile.then(|| self.kernel.digests(batch))
+    }
+}
 
 /// How messages are hashed on this processor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Strategy {
-    /// The kernel for batches, if it beats hashing one message at a time.
-    batches: Option<Kernel>,
-    min_messages: usize,
+    /// The kernels that beat hashing one message at a time, the wider one first.
+    batchers: [Option<Batcher>; 2],
     /// Whether single messages use the scalar kernel instead of `ring`.
     is_forced: bool,
 }
@@ -44,17 +63,18 @@ impl Strategy {
     }
 
     fn detect() -> Self {
-        let has_sha = kernels::has_sha_instructions();
-        let batches = Kernel::named("avx512").or(Kernel::named("avx2").filter(|_| !has_sha));
+        let pairs = Kernel::with_sha_instructions();
+        let vectors = Kernel::named("avx512").or(Kernel::named("avx2").filter(|_| pairs.is_none()));
+        let vector_load = if pairs.is_some() { MIN_VECTOR_LOAD_WITH_SHA } else { MIN_VECTOR_LOAD };
+
         // Without optimisation, as in the unit tests, the kernels are 200 times slower.
-        let min_messages = if cfg!(test) || option_env!("CAIRN_OPT_LEVEL") == Some("0") {
-            usize::MAX
-        } else if has_sha {
-            MIN_MESSAGES_WITH_SHA
-        } else {
-            MIN_MESSAGES
+        let is_slow = cfg!(test) || option_env!("CAIRN_OPT_LEVEL") == Some("0");
+        let batcher = |kernel: Option<Kernel>, min_load: usize| {
+            let min_load = if is_slow { usize::MAX } else { min_load };
+            kernel.map(|kernel| Batcher { kernel, min_load })
         };
-        Self { batches, min_messages, is_forced: false }
+        let batchers = [batcher(vectors, vector_load), batcher(pairs, MIN_PAIR_LOAD)];
+        Self { batchers, is_forced: false }
     }
 
     fn named(name: &str) -> Result<Self> {
@@ -68,7 +88,8 @@ impl Strategy {
                 "{VARIABLE} is {name:?}, but this processor has only auto, {names}"
             )));
         };
-        Ok(Self { batches: Some(kernel), min_messages: MIN_MESSAGES, is_forced: true })
+        let batcher = Batcher { kernel, min_load: MIN_VECTOR_LOAD };
+        Ok(Self { batchers: [Some(batcher), None], is_forced: true })
     }
 
     fn digest(self, message: &[u8]) -> [u8; 32] {
@@ -81,29 +102,23 @@ impl Strategy {
     }
 
     fn digests(self, messages: &[&[u8]]) -> Vec<[u8; 32]> {
-        let Some(kernel) = self.batches.filter(|_| messages.len() >= self.min_messages) else {
-            return messages.iter().map(|message| self.digest(message)).collect();
-        };
+        if let [message] = messages {
+            return vec![self.digest(message)];
+        }
         let mut order: Vec<usize> = (0..messages.len()).collect();
         order.sort_by_key(|index| Reverse(messages[*index].len()));
+        let sorted: Vec<&[u8]> = order.iter().map(|index| messages[*index]).collect();
 
         // The longest message that is left leads a batch, unless the others are too short for that.
         let mut digests = vec![[0; 32]; messages.len()];
-        let mut left = order.as_slice();
-        while !left.is_empty() {
-            let batch: Vec<&[u8]> =
-                left.iter().take(kernel.lanes()).map(|index| messages[*index]).collect();
-            let bytes: usize = batch.iter().map(|message| message.len()).sum();
-            let found = if bytes / self.min_messages >= batch[0].len() {
-                kernel.digests(&batch)
-            } else {
-                vec![self.digest(batch[0])]
-            };
-
-            for (index, digest) in left.iter().zip(&found) {
-                digests[*index] = *digest;
+        let mut done = 0;
+        while done < sorted.len() {
+            let left = &sorted[done..];
+            let batch = self.batchers.iter().flatten().find_map(|batcher| batcher.digests(left));
+            for digest in batch.unwrap_or_else(|| vec![self.digest(left[0])]) {
+                digests[order[done]] = digest;
+                done += 1;
             }
-            left = &left[found.len()..];
         }
         digests
     }
@@ -150,8 +165,8 @@ pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
 
 /// Returns how many messages of `len` bytes a caller should gather for [`digests`].
 pub(crate) fn batch_len(len: usize) -> usize {
-    let kernel = Strategy::current().batches.filter(|_| len >= MIN_BATCHED_BYTES);
-    kernel.map_or(1, Kernel::lanes)
+    let widest = Strategy::current().batchers.into_iter().flatten().next();
+    widest.filter(|_| len >= MIN_BATCHED_BYTES).map_or(1, |batcher| batcher.kernel.lanes())
 }
 
 #[cfg(test)]
@@ -162,9 +177,21 @@ mod tests {
         ring::digest::digest(&SHA256, message).as_ref().try_into().unwrap()
     }
 
+    fn all_kernels() -> impl Iterator<Item = Kernel> {
+        let named = kernels::NAMES.into_iter().filter_map(Kernel::named);
+        named.chain(Kernel::with_sha_instructions())
+    }
+
     /// The strategies that this processor can run.
     fn strategies() -> impl Iterator<Item = Strategy> {
-        kernels::NAMES.into_iter().chain(["auto"]).filter_map(|name| Strategy::named(name).ok())
+        let mut optimised = Strategy::detect();
+        let loads = [MIN_VECTOR_LOAD_WITH_SHA, MIN_PAIR_LOAD];
+        for (batcher, min_load) in optimised.batchers.iter_mut().zip(loads) {
+            *batcher = batcher.map(|batcher| Batcher { min_load, ..batcher });
+        }
+
+        let names = kernels::NAMES.into_iter().chain(["auto"]);
+        names.filter_map(|name| Strategy::named(name).ok()).chain([optimised])
     }
 
     fn random_bytes(len: usize) -> Vec<u8> {
@@ -176,7 +203,7 @@ mod tests {
     #[test]
     fn every_kernel_matches_ring_at_every_padding_and_lane_count() {
         let bytes = random_bytes((1 << 17) + 64);
-        for kernel in kernels::NAMES.into_iter().filter_map(Kernel::named) {
+        for kernel in all_kernels() {
             for len in (0..200).chain([4095, 4096, 1 << 17]) {
                 // The offsets also vary the alignment.
                 let count = kernel.lanes() - len % kernel.lanes();
@@ -191,7 +218,7 @@ mod tests {
     fn lanes_of_unequal_length_match_ring() {
         let bytes = random_bytes(400);
         let mut random = fastrand::Rng::with_seed(2);
-        for kernel in kernels::NAMES.into_iter().filter_map(Kernel::named) {
+        for kernel in all_kernels() {
             for _ in 0..300 {
                 let count = random.usize(1..=kernel.lanes());
                 let messages: Vec<&[u8]> =
