@@ -573,7 +573,10 @@ impl LocalStore {
     }
 
     pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>> {
-        self.index.checksum(cid)
+        match self.packs.pending_checksum(cid) {
+            Some(checksum) => Ok(Some(checksum)),
+            None => self.index.checksum(cid),
+        }
     }
 
     /// Reads and hashes a block even if it was verified before, or has a checksum.

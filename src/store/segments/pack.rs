@@ -5,7 +5,7 @@
 //! reject a CAR with no root or with a missing root block.
 //!
 //! Locking: `state` is held during an append, but never during a sync or an index update. One caller
-//! at a time leads a group commit while the others wait for it. `pending` is locked last and briefly,
+//! at a time leads a group commit while the others wait for it. The pending maps are locked last and briefly,
 //! so that a reader never waits for a write.
 
 use std::collections::{HashMap, HashSet};
@@ -99,6 +99,8 @@ pub(crate) struct PackWriter {
     state: Mutex<State>,
     /// Blocks that are appended but not yet indexed.
     pending: Mutex<HashMap<Cid, Location>>,
+    /// The checksums of the large ones among them.
+    pending_checksums: Mutex<HashMap<Cid, Checksum>>,
     group_done: Condvar,
 }
 
@@ -119,6 +121,7 @@ impl PackWriter {
             poisoned,
             state: Mutex::default(),
             pending: Mutex::default(),
+            pending_checksums: Mutex::default(),
             group_done: Condvar::new(),
         }
     }
@@ -134,6 +137,10 @@ impl PackWriter {
 
     pub fn pending(&self, cid: &Cid) -> Option<Location> {
         self.pending.lock().get(cid).copied()
+    }
+
+    pub fn pending_checksum(&self, cid: &Cid) -> Option<Checksum> {
+        self.pending_checksums.lock().get(cid).copied()
     }
 
     /// Returns the packs that may still be written.
@@ -181,6 +188,8 @@ impl PackWriter {
             let count = self.append_run(&mut state, rest, again, &mut locations)?;
             rest = &rest[count..];
         }
+        let wholes = checksums.iter().map(|(cid, ranges)| (*cid, ranges.whole()));
+        self.pending_checksums.lock().extend(wholes);
         state.checksums.extend(checksums);
         Ok((locations, state.appended))
     }
@@ -357,6 +366,7 @@ impl PackWriter {
         state.sealing.clear();
         if result.is_ok() {
             state.synced = state.synced.max(group.end);
+            self.pending_checksums.lock().retain(|cid, _| !group.checksums.contains_key(cid));
             let mut pending = self.pending.lock();
             for change in &group.changes {
                 if let IndexChange::Put(cid, location) = change
