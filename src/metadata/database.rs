@@ -73,8 +73,9 @@ impl CommitState {
     }
 }
 
-/// Adds the previous values of a transaction's rows, for the restore points.
-type CaptureVersions = fn(&mut Tx<'_>, &Points) -> Result<()>;
+/// Adds the rows that follow from a transaction's own: their previous values for the restore points,
+/// and the receipt of a forwarded call.
+type AddDerivedRows = fn(&mut Tx<'_>, &Points) -> Result<()>;
 
 /// The engine, and the state that must change together with each commit.
 pub(crate) struct Database {
@@ -87,7 +88,7 @@ pub(crate) struct Database {
     quotas: Quotas,
     /// Replaced under the commit lock whenever a restore point changes.
     points: RwLock<Arc<Points>>,
-    capture_versions: CaptureVersions,
+    add_derived_rows: AddDerivedRows,
     /// Set by the layer that interprets policies.
     strictest: RwLock<Option<KeepStrictest>>,
     /// The voting stores of the volume's cluster.
@@ -157,7 +158,7 @@ impl Database {
     pub(super) fn open(
         engine: Arc<dyn Engine>,
         epoch: u64,
-        capture_versions: CaptureVersions,
+        add_derived_rows: AddDerivedRows,
     ) -> Result<Arc<Self>> {
         let next = read_row(engine.as_ref(), keys::NEXT_INO)?.unwrap_or(Ino::ROOT.0 + 1);
         let commit_state = CommitState {
@@ -176,7 +177,7 @@ impl Database {
             numbers: Mutex::new(next..next),
             quotas: Quotas::default(),
             points: RwLock::default(),
-            capture_versions,
+            add_derived_rows,
             strictest: RwLock::default(),
             voters: RwLock::default(),
         }))
@@ -325,7 +326,7 @@ impl Database {
         };
         let value = body(&mut tx)?;
         if !tx.is_repair {
-            (self.capture_versions)(&mut tx, &begun.points)?;
+            (self.add_derived_rows)(&mut tx, &begun.points)?;
         }
         let Tx { delta, charges, marked, journal, .. } = tx;
         Ok((value, SideEffects { delta, charges, marked, journal }))
@@ -416,6 +417,24 @@ impl Database {
         let number = numbers.start;
         numbers.start += 1;
         Ok(Ino(number))
+    }
+
+    /// Keeps [`Self::next_ino`] from returning `ino`, which an earlier leader has given out.
+    pub fn reserve_ino(&self, ino: Ino) -> Result<()> {
+        if ino.is_frozen() {
+            return Err(MetadataError::Invalid("the inode number is reserved"));
+        }
+        let mut numbers = self.numbers.lock();
+        if ino.0 < numbers.start {
+            return Ok(());
+        }
+
+        let end = numbers.end.max(ino.0 + 1);
+        let mut inner = self.engine.begin()?;
+        inner.put(keys::NEXT_INO, &encode(&end));
+        inner.commit()?.require()?;
+        *numbers = ino.0 + 1..end;
+        Ok(())
     }
 
     /// Sets the function that prunes a pin's policy set when it grows too large. Only the first

@@ -10,6 +10,7 @@
 //! | `X` ino:8 name | extended attribute (the raw value) |
 //! | `X` 0:8 … | restore points and earlier versions of rows (`restore_points::records`) |
 //! | `X` 0:8 `j` ino:8 | a file's patches in the journal (`journal::chain`) |
+//! | `X` 0:8 `c` … | the mounts that forward their calls to a cluster's leader (`catalog::clients`) |
 //! | `O` ino:8 | orphan: an inode that is unlinked or not yet linked |
 //! | `U` ino:8 | quota usage of a directory |
 //! | `T` ino:8 | staged bytes that are durable and not sealed |

@@ -33,6 +33,9 @@ pub(crate) mod tabular;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use self::catalog::clients::{
+    ClientId, ClientRecord, ClientRows, Intent, PendingReceipt, Receipt, WriteMark,
+};
 pub(crate) use self::catalog::contents::Catalog;
 pub(crate) use self::catalog::coverage::Holders;
 pub(crate) use self::catalog::fallbacks::Fallbacks;

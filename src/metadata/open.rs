@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::catalog::backends::BackendRows;
+use super::catalog::clients::{ClientRows, add_pending_receipt};
 use super::catalog::contents::Catalog;
 use super::catalog::coverage_store::Holdings;
 use super::catalog::fallbacks::Fallbacks;
@@ -77,6 +78,7 @@ pub struct Namespace {
     pub(crate) needed: Arc<NeededContents>,
     pub(crate) census: Arc<PointCensus>,
     pub(crate) fallbacks: Arc<Fallbacks>,
+    pub(crate) clients: Arc<ClientRows>,
     pub(crate) facts: Arc<VolumeFacts>,
     pub(crate) snapshots: Arc<SnapshotTrees>,
     pub(crate) marks: Arc<DirtyMarks>,
@@ -98,7 +100,10 @@ impl Namespace {
             return Err(MetadataError::TooNew { found: format, supported });
         }
         let epoch = dirty_marks::last_epoch(engine.as_ref())? + 1;
-        let db = Database::open(engine, epoch, capture_versions)?;
+        let db = Database::open(engine, epoch, |tx, points| {
+            add_pending_receipt(tx)?;
+            capture_versions(tx, points)
+        })?;
         let events = EventRows::open(&db, format)?;
         let events_sealed = events.event_numbers().start;
         let views = Views::new(&db);
@@ -132,6 +137,7 @@ impl Namespace {
             needed: NeededContents::new(&db, &versions, &deltas),
             census: PointCensus::new(&db, &versions, &deltas),
             fallbacks: Fallbacks::new(&db),
+            clients: ClientRows::new(&db),
             facts: VolumeFacts::new(&db),
             events,
             versions,

@@ -127,7 +127,9 @@ impl Vfs {
         }
         if !vfs.shared.options.read_only {
             for ino in vfs.shared.namespace.orphans()? {
-                vfs.shared.namespace.reap(ino)?;
+                if !vfs.shared.namespace.clients.is_kept(ino)? {
+                    vfs.shared.namespace.reap(ino)?;
+                }
             }
         }
         vfs.write.committer.start()?;

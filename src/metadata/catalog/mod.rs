@@ -2,6 +2,7 @@
 //! migration jobs, staged files and volume-wide counters.
 
 pub(super) mod backends;
+pub(super) mod clients;
 pub(super) mod contents;
 pub(super) mod coverage;
 pub(super) mod coverage_store;

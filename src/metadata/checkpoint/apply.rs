@@ -15,6 +15,7 @@ use super::read::{Rows, read_table};
 use super::restore::Loader;
 use super::tables::Table;
 use crate::metadata::catalog::backends::count_content;
+use crate::metadata::catalog::clients::is_client_row;
 use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
 use crate::metadata::catalog::pins::index_pin;
 use crate::metadata::database::{Database, OpenTransaction, SideEffects, Tx};
@@ -203,7 +204,7 @@ impl RowWriter<'_, '_> {
             self.tx.journal.chains.push((file, chain));
             (self.changing)(file);
         } else if ino == OWNER {
-            self.changes_points = true;
+            self.changes_points |= !is_client_row(key);
         } else {
             (self.changing)(ino);
         }

@@ -358,7 +358,11 @@ impl Entries {
 
     /// Creates an `O_TMPFILE` inode. It inherits group, ACL, policy and quotas from `parent`.
     pub fn create_unnamed(&self, parent: Ino, node: &NewNode) -> Result<Created, MetadataError> {
-        let ino = self.db.next_ino()?;
+        self.create_unnamed_as(self.db.next_ino()?, parent, node)
+    }
+
+    /// [`Self::create_unnamed`] with an inode number that the caller has allocated.
+    pub fn create_unnamed_as(&self, ino: Ino, parent: Ino, node: &NewNode) -> Result<Created> {
         self.db.run(|tx| {
             let directory = tx.directory(parent)?;
             let mut inode = inherit(tx, parent, &directory, ino, node)?;

@@ -17,7 +17,7 @@ use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
 use crate::replication::recovery::availability::find_unrecorded_copies;
 use crate::replication::recovery::loss_list::LossList;
 use crate::replication::recovery::rollback::{
-    RolledBack, remove_unsent, rewind_to_chains, roll_back,
+    RolledBack, remove_unsent, rewind_to_chains, roll_back, roll_back_open_files,
 };
 use crate::replication::recovery::survey::Survey;
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
@@ -80,6 +80,7 @@ impl Follower {
         if is_complete || absent_voters.is_some() {
             patches.release_lost_chains(namespace)?;
         }
+        roll_back_open_files(namespace, &checked.unsent)?;
         let rolled_back =
             roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;
         if absent_voters.is_some() && rolled_back.unsent.missing.count > 0 {

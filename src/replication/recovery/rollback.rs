@@ -151,6 +151,25 @@ pub(crate) fn roll_back(
     Ok(done)
 }
 
+/// Rolls back the files that a cluster's nodes still have open, if their content is in `lost`. None
+/// is removed, and one without a name is included, because a node is about to replay its writes.
+pub(crate) fn roll_back_open_files(namespace: &Namespace, lost: &HashSet<Cid>) -> Result<()> {
+    for ino in namespace.clients.kept_files()? {
+        let inode = match namespace.inode(ino) {
+            Err(MetadataError::NotFound) => continue,
+            inode => inode?,
+        };
+        let is_lost = inode.content.is_some_and(|root| lost.contains(&root));
+        if is_lost
+            && !may_be_acknowledged(namespace, &inode)?
+            && !restore_fallback(&namespace.catalog, &namespace.fallbacks, ino, &inode)?
+        {
+            restore_content(&namespace.catalog, ino, &inode, cid::of_nothing())?;
+        }
+    }
+    Ok(())
+}
+
 /// A name of an inode whose content is `root`.
 pub(crate) struct ContentName {
     pub parent: Ino,

@@ -99,8 +99,27 @@ impl Directories {
 
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
+        self.create_as(self.db.next_ino()?, parent, name, node)
+    }
+
+    /// Creates a file that the cluster's previous leader has created as `ino`, and has not replicated.
+    pub fn create_again(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: Option<&Name>,
+        node: &NewNode,
+    ) -> Result<Created> {
+        self.access.refuse_read_only(&[parent])?;
+        self.db.reserve_ino(ino)?;
+        match name {
+            Some(name) => self.create_as(ino, parent, name, node),
+            None => Ok(self.entries.create_unnamed_as(ino, parent, node)?),
+        }
+    }
+
+    fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         let _stripe = self.inodes.stripe(parent);
-        let ino = self.db.next_ino()?;
         let [seen, child_seen] = [parent, ino].map(|ino| self.inode_cache.version(ino));
         let created = self.entries.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {

@@ -2,12 +2,15 @@
 //!
 //! An orphan is deleted when it has neither an open handle nor a kernel reference. Whichever of
 //! the two goes last calls [`Orphans::release_orphan`]. The next mount deletes what a crash left.
+//! In a cluster, an orphan that another node has open is *kept* for the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::attr::Attributes;
-use crate::metadata::{Entries, InodeEditor, InodeRecord, MetadataError, Removed, Tree};
+use crate::metadata::{
+    ClientRows, Entries, InodeEditor, InodeRecord, MetadataError, Removed, Tree,
+};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, space_reserve};
 use crate::types::macros::component;
@@ -29,6 +32,7 @@ component! {
     /// Counts the kernel's references, and deletes the inodes that nothing refers to.
     pub(crate) struct Orphans(shared: &Shared, base: &Base, attributes: &Arc<Attributes>) {
         references: References = References::default(),
+        clients: Arc<ClientRows> = Arc::clone(&shared.namespace.clients),
         entries: Arc<Entries> = Arc::clone(&shared.namespace.entries),
         inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
@@ -116,6 +120,9 @@ impl Orphans {
             // FORGET is asynchronous, but a program expects the space back when `unlink` returns.
             return Ok(self.entries.charge_orphan(ino, false)?);
         }
+        if self.clients.is_kept(ino)? {
+            return Ok(());
+        }
         if let Some(node) = &node {
             let mut state = node.state.write();
             if state.record().nlink > 0 {
@@ -138,6 +145,14 @@ impl Orphans {
             self.nodes.remove(ino);
         }
         Ok(())
+    }
+
+    /// Deletes what was kept for the other nodes of a cluster. A writer that does not serve their
+    /// mounts calls this first, because they cannot resume after its changes.
+    pub fn forget_clients(&self) -> Result<()> {
+        let kept = self.clients.kept_files()?;
+        self.clients.clear()?;
+        kept.into_iter().try_for_each(|ino| self.release_orphan(ino))
     }
 
     pub fn has_references(&self) -> bool {

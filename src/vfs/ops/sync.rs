@@ -106,6 +106,11 @@ impl Syncs {
         self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.fsync())
     }
 
+    /// Like an `fsync`, but puts the data into blocks even if it is small or the file has no name.
+    pub fn seal_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+        self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.seal())
+    }
+
     /// Calls `wanted` once, before the first step, and passes its result to every step.
     fn sync_steps<T: Copy + Send>(
         self: &Arc<Self>,
@@ -325,6 +330,17 @@ impl SyncRequest {
                 self.syncs.checkpointer.note_local_sync();
                 return self.synced();
             }
+        }
+        match self.replicate()? {
+            Step::Done(()) => self.synced(),
+            wait @ Step::Wait(_) => Ok(wait),
+        }
+    }
+
+    fn seal(&mut self) -> Next {
+        if let Stage::Begin = self.stage {
+            self.quorum.with_metadata = true;
+            return Ok(self.commit());
         }
         match self.replicate()? {
             Step::Done(()) => self.synced(),

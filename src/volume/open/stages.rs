@@ -208,6 +208,11 @@ impl Stages<'_> {
         })
         .map_err(failed)?;
         vfs.base.access.set_frozen(self.role.is_standby());
+        let is_elected = replicator.registry().term().get().is_some();
+        if self.role.is_writer() && !is_elected && !self.mode.read_only {
+            vfs.orphans.forget_clients().map_err(failed)?;
+        }
+
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
         vfs.write.interval.start(intervals).map_err(failed)?;

@@ -1,0 +1,253 @@
+//! What a cluster's next leader must know to resume the calls of the other nodes' mounts, which are
+//! its *clients* (decision 0056).
+//!
+//! These rows are extended attributes of inode 0, so journal records and checkpoints include them. A
+//! record is a snapshot of all rows: if it has one, it has every row that was written earlier.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::database::{Database, Tx};
+use crate::metadata::engine::scan::Scan;
+use crate::metadata::error::Result;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, Stored, decode};
+use crate::types::macros::component;
+use crate::types::{Ino, Name};
+
+/// The common prefix of these rows.
+const PREFIX: &[u8] = b"X\0\0\0\0\0\0\0\0c";
+/// Followed by a client.
+const CLIENT: u8 = b'n';
+/// Followed by a client and a slot.
+const RECEIPT: u8 = b'r';
+/// Followed by a client and an inode number.
+const MARK: u8 = b'm';
+/// Followed by an inode number.
+const KEPT: u8 = b'k';
+
+/// Identifies a mount for as long as no leader has given up its locks and unsynced writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ClientId(pub u64);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClientRecord {
+    pub node: String,
+    /// The last epoch in which it has connected.
+    pub epoch: u64,
+}
+
+/// Says that the call with this serial number has taken effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Receipt {
+    pub serial: u64,
+    /// The inode that it has named, or the number of bytes that it has copied.
+    pub result: u64,
+}
+
+/// Says that a change to a file's data was about to begin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Intent {
+    pub serial: u64,
+    /// The size of the file before it.
+    pub size: u64,
+}
+
+/// Where a client's changes to one file stand.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct WriteMark {
+    /// Its changes up to this serial number are durable, and others may have changed the file since.
+    pub durable_through: u64,
+    pub intent: Option<Intent>,
+}
+
+/// The row of an inode that must outlive a change of leader, even without a name or stored data.
+#[derive(Serialize, Deserialize)]
+struct Kept;
+
+impl Stored for ClientRecord {}
+impl Stored for Receipt {}
+impl Stored for WriteMark {}
+impl Stored for Kept {}
+
+fn key_of(kind: u8, numbers: &[u64]) -> Vec<u8> {
+    let mut key = [PREFIX, &[kind]].concat();
+    key.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
+    key
+}
+
+/// Returns the number at `index` among those that [`key_of`] was given.
+fn number_in(key: &[u8], index: usize) -> Option<u64> {
+    let bytes = key.get(PREFIX.len() + 1 + 8 * index..)?.first_chunk()?;
+    Some(u64::from_be_bytes(*bytes))
+}
+
+pub(in crate::metadata) fn is_client_row(key: &[u8]) -> bool {
+    key.starts_with(PREFIX)
+}
+
+/// A receipt that is written in the same transaction as the change that it confirms.
+#[derive(Clone)]
+pub(crate) struct PendingReceipt {
+    key: Vec<u8>,
+    serial: u64,
+    /// The row that the change writes or removes.
+    changed_row: Vec<u8>,
+}
+
+thread_local! {
+    static PENDING_RECEIPT: RefCell<Option<PendingReceipt>> = const { RefCell::new(None) };
+}
+
+impl PendingReceipt {
+    /// Confirms a change to the entry `name` of the directory `ino`, or without a name to that inode.
+    pub fn new(client: ClientId, slot: u16, serial: u64, ino: Ino, name: Option<&Name>) -> Self {
+        let changed_row = match name {
+            Some(name) => keys::under(keys::DENTRY, ino, name.as_bytes()),
+            None => keys::inode(ino),
+        };
+        Self { key: key_of(RECEIPT, &[client.0, slot.into()]), serial, changed_row }
+    }
+
+    /// Runs `work`, and adds the receipt to those of its transactions that make the change.
+    pub fn during<T>(&self, work: impl FnOnce() -> T) -> T {
+        struct Disarm;
+        impl Drop for Disarm {
+            fn drop(&mut self) {
+                PENDING_RECEIPT.take();
+            }
+        }
+
+        PENDING_RECEIPT.set(Some(self.clone()));
+        let _disarm = Disarm;
+        work()
+    }
+}
+
+/// Adds this thread's pending receipt to a transaction, if that makes its change.
+pub(in crate::metadata) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
+    PENDING_RECEIPT.with_borrow(|pending| {
+        let Some(pending) = pending.as_ref().filter(|one| tx.marked.contains(&one.changed_row))
+        else {
+            return Ok(());
+        };
+
+        let is_entry = pending.changed_row.first() == Some(&keys::DENTRY);
+        let entry = if is_entry { tx.get::<DentryRecord>(&pending.changed_row)? } else { None };
+        let result = entry.map_or(0, |entry| entry.ino.0);
+        tx.put(pending.key.clone(), &Receipt { serial: pending.serial, result });
+        Ok(())
+    })
+}
+
+component! {
+    /// The rows of a cluster's clients.
+    pub(crate) struct ClientRows(db: &Arc<Database>) {
+        db: Arc<Database> = Arc::clone(db),
+    }
+}
+
+impl ClientRows {
+    pub fn clients(&self) -> Result<Vec<(ClientId, ClientRecord)>> {
+        let mut clients = Vec::new();
+        for (key, value) in self.db.snapshot()?.below(&key_of(CLIENT, &[]))? {
+            let record = decode(&key, &value)?;
+            clients.extend(number_in(&key, 0).map(|id| (ClientId(id), record)));
+        }
+        Ok(clients)
+    }
+
+    pub fn set_client(&self, client: ClientId, record: &ClientRecord) -> Result<()> {
+        self.put(&key_of(CLIENT, &[client.0]), record)
+    }
+
+    /// Removes the rows of every client for which `is_wanted` is false, in one transaction.
+    pub fn retain_clients(&self, is_wanted: impl Fn(ClientId) -> bool) -> Result<()> {
+        let mut rows = Vec::new();
+        for kind in [CLIENT, RECEIPT, MARK] {
+            rows.extend(self.keys_below(&key_of(kind, &[]))?);
+        }
+        rows.retain(|key| number_in(key, 0).is_none_or(|id| !is_wanted(ClientId(id))));
+        self.remove(&rows)
+    }
+
+    pub fn receipt(&self, client: ClientId, slot: u16) -> Result<Option<Receipt>> {
+        self.db.row(&key_of(RECEIPT, &[client.0, slot.into()]))
+    }
+
+    pub fn set_receipt(&self, client: ClientId, slot: u16, receipt: Receipt) -> Result<()> {
+        self.put(&key_of(RECEIPT, &[client.0, slot.into()]), &receipt)
+    }
+
+    pub fn mark(&self, client: ClientId, ino: Ino) -> Result<WriteMark> {
+        Ok(self.db.row(&key_of(MARK, &[client.0, ino.0]))?.unwrap_or_default())
+    }
+
+    pub fn set_mark(&self, client: ClientId, ino: Ino, mark: WriteMark) -> Result<()> {
+        self.put(&key_of(MARK, &[client.0, ino.0]), &mark)
+    }
+
+    pub fn remove_mark(&self, client: ClientId, ino: Ino) -> Result<()> {
+        self.remove_if_present(key_of(MARK, &[client.0, ino.0]))
+    }
+
+    pub fn marked_files(&self, client: ClientId) -> Result<Vec<Ino>> {
+        let rows = self.keys_below(&key_of(MARK, &[client.0]))?;
+        Ok(rows.iter().filter_map(|key| number_in(key, 1)).map(Ino).collect())
+    }
+
+    pub fn is_kept(&self, ino: Ino) -> Result<bool> {
+        Ok(self.db.engine().get(&key_of(KEPT, &[ino.0]))?.is_some())
+    }
+
+    pub fn keep(&self, ino: Ino) -> Result<()> {
+        self.put(&key_of(KEPT, &[ino.0]), &Kept)
+    }
+
+    pub fn stop_keeping(&self, ino: Ino) -> Result<()> {
+        self.remove_if_present(key_of(KEPT, &[ino.0]))
+    }
+
+    pub fn kept_files(&self) -> Result<Vec<Ino>> {
+        let rows = self.keys_below(&key_of(KEPT, &[]))?;
+        Ok(rows.iter().filter_map(|key| number_in(key, 0)).map(Ino).collect())
+    }
+
+    /// Removes all of these rows, once no client can return.
+    pub fn clear(&self) -> Result<()> {
+        self.remove(&self.keys_below(PREFIX)?)
+    }
+
+    fn keys_below(&self, prefix: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let rows = self.db.snapshot()?.below(prefix)?;
+        Ok(rows.into_iter().map(|(key, _)| key).collect())
+    }
+
+    fn put(&self, key: &[u8], row: &impl Stored) -> Result<()> {
+        self.db.run(|tx| {
+            tx.put(key.to_vec(), row);
+            Ok(())
+        })
+    }
+
+    fn remove_if_present(&self, key: Vec<u8>) -> Result<()> {
+        if self.db.engine().get(&key)?.is_some() {
+            self.remove(&[key])?;
+        }
+        Ok(())
+    }
+
+    fn remove(&self, rows: &[Vec<u8>]) -> Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.db.run(|tx| {
+            for key in rows {
+                tx.remove(key.clone());
+            }
+            Ok(())
+        })
+    }
+}
