@@ -82,6 +82,9 @@ pub(super) struct Member {
     /// It is mounted with `writes=forward`, so its own programs would honour the others' locks.
     #[serde(default)]
     pub forwards: bool,
+    /// Its sessions can be resumed, both as a mount and as the leader.
+    #[serde(default)]
+    pub resumes: bool,
 }
 
 impl Member {

@@ -246,6 +246,9 @@ impl Elector {
         progress.failed = switched.is_err().then(Instant::now);
         let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
+        if !node.options.forwards {
+            volume.vfs.orphans.forget_clients().map_err(failed)?;
+        }
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
         progress.in_minority = None;
@@ -397,7 +400,7 @@ impl Elector {
         let volume = self.state.volume()?;
         announce(&self.node);
         let mount = self.mount.upgrade();
-        // A drain ends every lock, so a refusal should come before it.
+        // A drain ends the locks of the nodes that cannot resume, so a refusal should come before it.
         if let Some(mount) = &mount {
             let flush =
                 || volume.flush_for_successor().map(|()| volume.vfs.base.access.set_frozen(false));

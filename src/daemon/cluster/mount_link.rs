@@ -10,11 +10,13 @@ use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown, Worker};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::ActiveVfs;
-use crate::vfs::forward::{ForwardingVfs, Host, Link, Session};
+use crate::vfs::forward::{Applicant, ForwardingVfs, Host, Leadership, Link, Session};
 
 const TICK: Duration = Duration::from_millis(50);
 /// How long calls wait for a leader, in addition to the lease. Then the mount is read-only.
 const FAILOVER_WAIT: Duration = Duration::from_secs(25);
+/// The leader waits two leases for a mount to reconnect, but no longer than this.
+const MAX_RECONNECT_WAIT: Duration = Duration::from_secs(10);
 
 /// The circumstances that a link depends on.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,9 +37,7 @@ pub(crate) struct MountLink {
 }
 
 fn own_tree(host: &Host, node: &Node) -> Result<Link> {
-    host.admit(&node.id, false, Box::new(|| true))
-        .map(Link::Local)
-        .ok_or_else(|| busy("the leader is handing over"))
+    host.admit_reader(&node.id).map(Link::Local).ok_or_else(|| busy("the leader is handing over"))
 }
 
 impl MountLink {
@@ -66,7 +66,7 @@ impl MountLink {
 
     pub(super) fn stop(&self) {
         self.stop.trigger();
-        drop(self.host.drain(&self.node.id));
+        self.host.close(&self.node.id);
         self.fs.current_link().ended().cancel();
     }
 
@@ -82,21 +82,43 @@ impl MountLink {
             .map(|cause| format!("its mount cannot forward writes: {cause}"))
     }
 
-    /// Begins a session for the member `id`, which lasts for this term and that member's lease.
-    pub(super) fn admit(&self, id: &str) -> Result<Arc<Session>> {
+    /// Begins the host's term, if this node leads.
+    fn lead(&self) -> Result<()> {
+        let Some(epoch) = self.node.leading_epoch() else { return Ok(()) };
         let view = self.node.view();
-        if view.members.get(id).is_none_or(|member| member.role == ClusterRole::Leecher) {
+        let mut electable = view.members.values().filter(|one| one.role != ClusterRole::Leecher);
+
+        let node = Arc::clone(&self.node);
+        let leadership = Leadership {
+            epoch,
+            is_valid: Arc::new(move || node.leading_epoch() == Some(epoch)),
+            is_known_to_resume: electable.all(|member| member.resumes),
+            patience: (self.node.options.url.lease * 2).min(MAX_RECONNECT_WAIT),
+        };
+        self.host.lead(leadership).map_err(failed)
+    }
+
+    /// Begins a session for the member `id`, which lasts for this term and that member's lease. It
+    /// `resumes` if it speaks the present version of the protocol.
+    pub(super) fn admit(&self, id: &str, resumes: bool) -> Result<Arc<Session>> {
+        let view = self.node.view();
+        let Some(member) = view.members.get(id).filter(|one| one.role != ClusterRole::Leecher)
+        else {
             return Err(Error::new(ErrorCode::Denied, "only a master or a worker may write"));
-        }
+        };
         let refusal = || busy(format!("node \"{}\" is taking or handing over", self.node.id));
-        let epoch =
-            self.node.leading_epoch().filter(|_| !self.stop.is_triggered()).ok_or_else(refusal)?;
+        if self.stop.is_triggered() {
+            return Err(refusal());
+        }
+        self.lead()?;
+
         let lease = view.lease_of(id);
         let node = Arc::clone(&self.node);
-        let member = id.to_owned();
-        let is_valid =
-            move || node.leading_epoch() == Some(epoch) && node.view().lease_of(&member) == lease;
-        self.host.admit(id, true, Box::new(is_valid)).ok_or_else(refusal)
+        let name = id.to_owned();
+        let has_lease = Arc::new(move || node.view().lease_of(&name) == lease);
+        let applicant =
+            Applicant { node: id.to_owned(), has_lease, has_store: member.has_store, resumes };
+        self.host.admit(applicant).ok_or_else(refusal)
     }
 
     fn target(&self) -> Option<Target> {
@@ -106,7 +128,7 @@ impl MountLink {
 
     fn connect(&self, target: &Target) -> Result<Link> {
         if target.leader == self.node.id {
-            return self.admit(&target.leader).map(Link::Local);
+            return self.admit(&target.leader, true).map(Link::Local);
         }
         let peer = self.node.peer(&target.leader).filter(|peer| peer.member.forwards);
         let peer = peer.ok_or_else(|| {
@@ -123,7 +145,13 @@ impl MountLink {
         let mut linked = None;
         let mut last_linked = Instant::now();
         while !self.stop.wait(TICK) {
-            self.host.sweep();
+            if let Err(error) = self.lead() {
+                tracing::warn!(%error, "cannot load the list of the mounts; retrying");
+            }
+            let view = self.node.view();
+            self.host.sweep(&|node| view.members.contains_key(node));
+            self.fs.refresh_mappings();
+
             let target = self.target();
             if self.is_linked() {
                 last_linked = Instant::now();

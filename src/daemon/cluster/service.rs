@@ -139,6 +139,7 @@ impl ClusterService {
                 conflict: None,
                 has_store: options.store.is_some(),
                 forwards: options.forwards,
+                resumes: true,
             })?;
             let registered = register_after_namesake(&node, address);
             node.note_lease_result(&registered);

@@ -1,12 +1,12 @@
 //! The calls that a node forwards, and their answers. Any change to their encoding needs a new
-//! `PROTOCOL_VERSION`.
+//! `PROTOCOL_VERSION`. A new variant goes last, which leaves the earlier versions intact.
 
 use bytes::Bytes;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::lock_table::Lock;
-use crate::metadata::{InodeFlags, NewNode, RenameMode};
+use crate::metadata::{ClientId, InodeFlags, NewNode, RenameMode};
 use crate::runtime::buffers::Buffer;
 use crate::types::{Cid, Ino, Name};
 use crate::vfs::caller::Caller;
@@ -88,6 +88,84 @@ pub(super) enum Edit {
     Rename { old_parent: Ino, old_name: Name, name: Name, mode: RenameMode },
 }
 
+impl Edit {
+    /// Returns the entry that it creates or removes in its directory.
+    pub fn name(&self) -> Option<&Name> {
+        match self {
+            Self::Make { name, .. }
+            | Self::Link { name, .. }
+            | Self::Unlink(name)
+            | Self::RemoveDirectory(name)
+            | Self::Rename { name, .. } => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Returns whether it gives the same result when it is applied twice in a row.
+    pub fn can_be_replayed(&self) -> bool {
+        matches!(
+            self,
+            Self::SetAttributes(_) | Self::SetXattr { flags: 0, .. } | Self::RemoveXattr(_)
+        )
+    }
+}
+
+/// Identifies a change among those of its client.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct CallNumber {
+    /// Where its receipt is kept. A logged change has none.
+    pub slot: u16,
+    pub serial: u64,
+    pub attempt: Attempt,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Attempt {
+    /// No leader has run it.
+    First,
+    /// It was sent in an earlier session, and not answered.
+    Repeat,
+    /// An earlier leader has applied it, to a file of at least this size.
+    Replay { min_size: u64 },
+}
+
+/// The creation of a file that is not durable yet.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Creation {
+    pub serial: u64,
+    pub parent: Ino,
+    pub name: Option<Name>,
+    /// Its time is the file's time of birth.
+    pub node: NewNode,
+}
+
+/// The steps with which a session takes over from the last one. Its client replays its changes
+/// before `Locks`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Reclaim {
+    Begin(Option<ClientId>),
+    File {
+        id: HandleId,
+        ino: Ino,
+        options: OpenOptions,
+        creation: Option<Box<Creation>>,
+    },
+    /// Replaces all locks of the client.
+    Locks(Vec<Lock>),
+    End,
+}
+
+/// What a leader knows of a client's earlier session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Continuity {
+    /// Nothing, so others may have taken its locks and changed its files.
+    Lost,
+    /// It has all of the client's changes.
+    SameTerm,
+    /// It has the durable ones, and waits for the client to replay the others.
+    NewTerm,
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Call {
     Query(Query),
@@ -134,6 +212,28 @@ pub(super) enum Call {
     /// A descriptor with this `flock` is being closed. If it is the last, the kernel reports that only
     /// after `close` has returned.
     MayUnlock(Lock),
+    Reclaim(Reclaim),
+}
+
+/// A call, with its number if it is a change and the link can be resumed.
+pub(super) struct Request {
+    pub call: Call,
+    pub number: Option<CallNumber>,
+}
+
+impl From<Call> for Request {
+    fn from(call: Call) -> Self {
+        Self { call, number: None }
+    }
+}
+
+impl Request {
+    /// Returns whether it may run during a grace period.
+    pub fn is_reclaim(&self) -> bool {
+        let is_resent = self.number.is_some_and(|number| number.attempt != Attempt::First);
+        matches!(self.call, Call::Reclaim(_) | Call::Release(_))
+            || (is_resent && self.call.is_logged())
+    }
 }
 
 impl Call {
@@ -161,10 +261,27 @@ impl Call {
         }
     }
 
+    /// Returns whether it is a change that is answered before it is durable, and can be replayed.
+    pub fn is_logged(&self) -> bool {
+        match self {
+            Self::Write { .. } | Self::Allocate { .. } => true,
+            Self::Edit { edit, writer, .. } => writer.is_some() && edit.can_be_replayed(),
+            _ => false,
+        }
+    }
+
     /// Returns whether it has no effect that outlasts its session.
     pub fn is_repeatable(&self) -> bool {
         self.changed().is_none()
-            && !matches!(self, Self::Flush(_) | Self::Fsync(_) | Self::SyncDirectory(_))
+            && !matches!(
+                self,
+                Self::Flush(_) | Self::Fsync(_) | Self::SyncDirectory(_) | Self::Reclaim(_)
+            )
+    }
+
+    /// Returns what it counts for in a log. Small changes count for more, which bounds their number.
+    pub fn memory(&self) -> u64 {
+        u64::from(self.weight()) * BYTES_PER_WEIGHT as u64
     }
 
     /// Estimates the memory of the call and its answer.
@@ -207,6 +324,21 @@ pub(super) enum Answer {
         order: u64,
     },
     Conflict(Option<Lock>),
+    Resumed {
+        client: ClientId,
+        continuity: Continuity,
+    },
+    /// The locks that another client has reclaimed first.
+    Refused(Vec<Lock>),
+    /// An `Open` has created this file, which is not durable yet.
+    Created(Box<Entry>),
+    /// If it `appends`, it was written at `size_before`.
+    Written {
+        size_before: u64,
+        appends: bool,
+    },
+    /// The repeated change has had no effect, and must be sent as a new one.
+    NotApplied,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,21 +1,27 @@
 //! Sends a mount's calls over the current link, and waits for the next one during a failover.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
-use super::call::{Answer, Call, Edit, Fault, OpenTarget, Outcome, Query, extract, io_error};
-use super::files::OpenFiles;
+use super::call::{
+    Answer, Attempt, Call, CallNumber, Creation, Edit, Fault, OpenTarget, Outcome, Query, Request,
+    extract, io_error,
+};
+use super::files::{OpenFile, OpenFiles};
 use super::held_locks::HeldLocks;
 use super::link::Link;
 use super::pages::{Pages, Sealed};
 use super::read_windows::{ReadWindows, Window};
+use super::resume::slots::Slots;
+use super::resume::write_log::WriteLog;
 use super::task::resolve;
 use super::xattr_presence::XattrPresence;
+use crate::metadata::{ClientId, NewNode};
 use crate::runtime::Bridge;
 use crate::types::{FileKind, Ino};
 use crate::vfs::active::{ActiveVfs, SHARED_TTL};
@@ -26,23 +32,69 @@ use crate::vfs::interface::{CacheTimes, Entry, Opened, Operations, Position};
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The kernel rejects a reply with a larger errno.
 const MAX_ERRNO: i32 = 511;
+const UNKNOWN_OUTCOME: &str =
+    "the leader was lost during the call, which may or may not have taken effect";
 
 pub(super) struct Client {
     pub own: Arc<ActiveVfs>,
     pub bridge: Bridge,
+    /// The last link that the mount has moved to completely.
     pub link: RwLock<Arc<Link>>,
+    /// Shared by each attempt until it has recorded its answer. A reconnection excludes them.
+    pub attempts: tokio::sync::RwLock<()>,
+    /// What the leaders know this mount by.
+    pub id: Mutex<Option<ClientId>>,
+    /// How often a session has begun that could not resume the one before.
+    breaks: AtomicU64,
+    slots: Slots,
     pub files: OpenFiles,
     pub held: HeldLocks,
     pub pages: Pages,
     pub windows: ReadWindows,
     pub xattrs: XattrPresence,
     /// How long a call may find no leader that accepts it.
-    pub patience: Duration,
+    patience: Duration,
     /// The mount exists, but has not yet looked for a leader for long enough to give up.
     pub is_starting: AtomicBool,
 }
 
+/// Ends a log's change in flight when its caller stops waiting.
+struct InFlight<'l>(&'l WriteLog);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.abandon_pending();
+    }
+}
+
 impl Client {
+    pub fn new(own: &Arc<ActiveVfs>, link: Arc<Link>, patience: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            own: Arc::clone(own),
+            bridge: own.get().bridge().clone(),
+            link: RwLock::new(link),
+            attempts: tokio::sync::RwLock::default(),
+            id: Mutex::default(),
+            breaks: AtomicU64::default(),
+            slots: Slots::new(),
+            files: OpenFiles::default(),
+            held: HeldLocks::default(),
+            pages: Pages::new(),
+            windows: ReadWindows::new(),
+            xattrs: XattrPresence::new(),
+            patience,
+            is_starting: true.into(),
+        })
+    }
+
+    pub fn breaks(&self) -> u64 {
+        self.breaks.load(Ordering::Acquire)
+    }
+
+    pub fn note_break(&self) {
+        self.breaks.fetch_add(1, Ordering::AcqRel);
+    }
+
     /// Returns whether opens and changes should wait for a link other than this one.
     fn awaits_first_leader(&self, link: &Link) -> bool {
         !link.is_writable() && self.is_starting.load(Ordering::Acquire)
@@ -54,34 +106,49 @@ impl Client {
         self.xattrs.invalidate_all();
     }
 
-    /// Makes attempts until one has certainly run.
+    /// Makes attempts until one has certainly run. Unless the call `is_repeatable`, one whose outcome
+    /// is unknown is repeated only in a session that resumes its own.
     pub async fn retry<T, F>(
         &self,
         is_repeatable: bool,
-        attempt: impl Fn(Arc<Link>) -> F,
+        attempt: impl Fn(Arc<Link>, Attempt) -> F,
     ) -> Result<T>
     where
         F: Future<Output = Outcome<T>>,
     {
         let mut refused = None;
+        // The number of breaks when an attempt first had no answer.
+        let mut unanswered = None;
         loop {
+            let running = self.attempts.try_read().ok();
             let link = Arc::clone(&self.link.read());
-            let fault = match Box::pin(attempt(link)).await {
-                Ok(value) => return Ok(value),
-                Err(fault) => fault,
+            let breaks = self.breaks();
+            if unanswered.is_some_and(|earlier| earlier != breaks) {
+                return Err(io_error(UNKNOWN_OUTCOME));
+            }
+
+            // An attempt on a link that has ended sends nothing, so it needs no guard.
+            let outcome = if running.is_some() || link.ended().is_cancelled() {
+                let kind = if unanswered.is_some() { Attempt::Repeat } else { Attempt::First };
+                Box::pin(attempt(Arc::clone(&link), kind)).await
+            } else {
+                Err(Fault::NotRun)
             };
-            match fault {
-                Fault::Failed(errno) => {
+            match outcome {
+                Ok(value) => return Ok(value),
+                Err(Fault::Failed(errno)) => {
                     return Err(Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO)).into());
                 }
-                Fault::Unknown if is_repeatable => refused = None,
-                Fault::Unknown => {
-                    return Err(io_error(
-                        "the leader was lost during the call, which may or may not have taken effect",
-                    ));
+                Err(Fault::NotRun) => {}
+                Err(Fault::Unknown) if is_repeatable => refused = None,
+                Err(Fault::Unknown) if link.resumes() => {
+                    link.ended().cancel();
+                    unanswered = Some(breaks);
                 }
-                Fault::NotRun => {}
+                Err(Fault::Unknown) => return Err(io_error(UNKNOWN_OUTCOME)),
             }
+            drop(running);
+
             if refused.get_or_insert_with(Instant::now).elapsed() >= self.patience {
                 return Err(io_error("no leader accepts the call; see `cairn cluster status`"));
             }
@@ -104,66 +171,188 @@ impl Client {
         }
     }
 
-    async fn attempt(&self, link: Arc<Link>, mut call: Call, thread: u32) -> Outcome {
+    fn is_usable(&self, link: &Link, call: &Call) -> bool {
         // Queries need not wait: this node's own tree answers them.
-        let is_early = self.awaits_first_leader(&link) && !matches!(call, Call::Query(_));
-        if is_early || link.ended().is_cancelled() {
+        let is_early = self.awaits_first_leader(link) && !matches!(call, Call::Query(_));
+        !is_early && !link.ended().is_cancelled()
+    }
+
+    /// Sends a call once. `files` are those of its handles.
+    async fn attempt(
+        &self,
+        link: &Arc<Link>,
+        request: Request,
+        files: &[Arc<OpenFile>],
+        thread: u32,
+    ) -> Outcome {
+        let Request { mut call, number } = request;
+        if !self.is_usable(link, &call) {
             return self.without_leader(&call).await;
         }
         let changed = call.changed();
-        if changed.is_some() && self.held.is_misled(thread, &link) {
+        if changed.is_some() && self.held.is_misled(thread) {
             tracing::warn!(
                 thread,
                 "refusing a change by a program whose lock was lost in a failover"
             );
             return Err(Errno::IO.into());
         }
-        if let Call::Edit { ino, writer: writer @ None, .. } = &mut call {
-            *writer = self
-                .files
-                .dirty(*ino, &link)
-                .into_iter()
-                .find(|(_, last)| *last == thread)
-                .map(|(id, _)| id);
-        }
-        let mut target = None;
-        for id in call.handles() {
-            let file = self.files.get(*id)?;
-            if self.held.lost(&link).iter().any(|held| held.handle == file.id) {
+
+        for (id, file) in call.handles().into_iter().zip(files) {
+            if self.held.lost().iter().any(|held| held.handle == file.id) {
                 return Err(Errno::IO.into());
             }
-            *id = self.files.bind(&file, &link, &self.bridge).await?;
-            target = Some(file);
+            *id = self.files.bind(file, link, &self.bridge).await?;
         }
+
         let sets_xattr =
             matches!(call, Call::Edit { edit: Edit::SetXattr { .. } | Edit::SetFlags { .. }, .. });
         let sent = Instant::now();
-        let outcome = link.call(call).await;
+        let outcome = link.send(Request { call, number: number.filter(|_| link.resumes()) }).await;
         if sets_xattr {
             self.xattrs.invalidate_all();
         }
         changed.into_iter().for_each(|ino| self.pages.invalidate(ino));
-        let mut answer = outcome?;
-        if let Some(file) = target.filter(|_| changed.is_some()) {
-            self.files.note_change(&file, &link, thread)?;
-        }
-        if let Answer::Entry(entry) | Answer::Opened { entry, .. } = &mut answer {
-            self.pages.invalidate(entry.ino);
-            self.xattrs.record(entry.ino, entry.record.has_xattrs, sent);
-            entry.prefers_large_io = true;
-            let attributes = entry.times.attributes.min(SHARED_TTL);
-            // An open must find the file that another node has just renamed into place.
-            let is_directory = entry.record.kind == FileKind::Directory;
-            entry.times = CacheTimes {
-                attributes,
-                entry: if is_directory { attributes } else { Duration::ZERO },
-            };
-        }
-        Ok(answer)
+        outcome.map(|answer| self.for_kernel(answer, sent))
     }
 
-    pub async fn call(&self, call: Call, thread: u32) -> Result<Answer> {
-        self.retry(call.is_repeatable(), |link| self.attempt(link, call.clone(), thread)).await
+    /// Notes the attributes in an answer, and sets how long the kernel may cache them.
+    fn for_kernel(&self, mut answer: Answer, sent: Instant) -> Answer {
+        let (Answer::Entry(entry) | Answer::Opened { entry, .. } | Answer::Created(entry)) =
+            &mut answer
+        else {
+            return answer;
+        };
+        self.pages.invalidate(entry.ino);
+        self.xattrs.record(entry.ino, entry.record.has_xattrs, sent);
+        entry.prefers_large_io = true;
+
+        let limit = if self.hides_change(entry) { Duration::ZERO } else { SHARED_TTL };
+        let attributes = entry.times.attributes.min(limit);
+        // An open must find the file that another node has just renamed into place.
+        let is_directory = entry.record.kind == FileKind::Directory;
+        let name = if is_directory { attributes } else { Duration::ZERO };
+        entry.times = CacheTimes { attributes, entry: name };
+        answer
+    }
+
+    /// Returns whether an open file may have been changed and its mtime set back, so that the kernel
+    /// would keep its pages.
+    pub fn hides_change(&self, entry: &Entry) -> bool {
+        entry.record.mtime != entry.record.ctime
+            && self.files.logs.is_open(entry.ino)
+            && self.pages.has_changed_since_open(entry.ino, &entry.record)
+    }
+
+    pub async fn call(&self, mut call: Call, thread: u32) -> Result<Answer> {
+        let handles = call.handles().into_iter().map(|id| self.files.get(*id));
+        let mut files = handles.collect::<Result<Vec<_>>>()?;
+        if call.changed().is_none() {
+            let call = &call;
+            let files = &files;
+            let attempt = |link: Arc<Link>, _| async move {
+                self.attempt(&link, call.clone().into(), files, thread).await
+            };
+            return self.retry(call.is_repeatable(), attempt).await;
+        }
+
+        // The close of the thread's own handle will make the attributes durable.
+        if let Call::Edit { ino, edit, writer: writer @ None } = &mut call
+            && edit.can_be_replayed()
+            && let Some((file, _)) = self.files.dirty(*ino).into_iter().find(|one| one.1 == thread)
+        {
+            *writer = Some(file.id);
+            files.push(file);
+        }
+        match files.last() {
+            Some(file) if call.is_logged() => self.change_logged(&call, file, thread).await,
+            _ => self.change_durably(&call, &files, thread).await,
+        }
+    }
+
+    /// Makes a change that stays in the file's log until a sync.
+    async fn change_logged(
+        &self,
+        call: &Call,
+        file: &Arc<OpenFile>,
+        thread: u32,
+    ) -> Result<Answer> {
+        let log = &file.log;
+        let _turn = log.turn.lock().await;
+        let _in_flight = InFlight(log);
+        let serial = self.slots.next_serial();
+        let number = Some(CallNumber { slot: 0, serial, attempt: Attempt::First });
+        let files = std::slice::from_ref(file);
+
+        let attempt = |link: Arc<Link>, _| async move {
+            if !self.is_usable(&link, call) {
+                return Err(Fault::NotRun);
+            }
+            // The reconnection has repeated the change, unless its handle was released before.
+            if log.unanswered().is_some() {
+                return Err(Errno::IO.into());
+            }
+            match log.take_outcome() {
+                None | Some(Err(Fault::NotRun)) => {}
+                Some(outcome) => {
+                    self.files.note_change(file, thread);
+                    return outcome.map(|answer| self.for_kernel(answer, Instant::now()));
+                }
+            }
+
+            log.begin(serial, call);
+            let request = Request { call: call.clone(), number };
+            let outcome = self.attempt(&link, request, files, thread).await;
+            if matches!(outcome, Ok(_) | Err(Fault::Unknown)) {
+                self.files.note_change(file, thread);
+            }
+            if !link.resumes() {
+                log.abandon_pending();
+                return outcome.inspect(|_| log.note_unlogged(serial));
+            }
+            if matches!(outcome, Err(Fault::Unknown)) {
+                link.ended().cancel();
+                return Err(Fault::NotRun);
+            }
+            log.resolve(serial, call, outcome);
+            log.take_outcome().unwrap_or(Err(Fault::Unknown))
+        };
+        self.retry(false, attempt).await
+    }
+
+    /// Makes a change that the leader answers when it is durable.
+    async fn change_durably(
+        &self,
+        call: &Call,
+        files: &[Arc<OpenFile>],
+        thread: u32,
+    ) -> Result<Answer> {
+        // Only a copy has a handle.
+        let target = files.last();
+        let _turn = match target {
+            Some(file) => Some(file.log.turn.lock().await),
+            None => None,
+        };
+        let slot = self.slots.take().await?;
+        let serial = self.slots.next_serial();
+
+        let slot = &slot;
+        let attempt = |link: Arc<Link>, attempt: Attempt| async move {
+            let number = Some(CallNumber { slot: slot.number, serial, attempt });
+            let request = Request { call: call.clone(), number };
+            let answer = self.attempt(&link, request, files, thread).await?;
+
+            if let Some(file) = target {
+                if link.resumes() {
+                    file.log.note_durable(serial);
+                } else {
+                    file.log.note_unlogged(serial);
+                    self.files.note_change(file, thread);
+                }
+            }
+            Ok(answer)
+        };
+        self.retry(false, attempt).await
     }
 
     pub async fn open(
@@ -173,35 +362,50 @@ impl Client {
         thread: u32,
     ) -> Result<(Entry, Opened)> {
         let creates = matches!(target, OpenTarget::New { .. });
+        let slot = if creates { Some(self.slots.take().await?) } else { None };
+        let serial = self.slots.next_serial();
+
+        let slot = &slot;
         let target = &target;
-        let attempt = |link: Arc<Link>| async move {
+        let attempt = |link: Arc<Link>, attempt: Attempt| async move {
             let binding = self.files.new_binding(&link, &self.bridge);
             let call = Call::Open { id: binding.id, target: target.clone(), options };
-            let answer = self.attempt(Arc::clone(&link), call, thread).await?;
-            let (entry, is_append_only) = Ok(answer).and_then(
-                extract!(Answer::Opened { entry, is_append_only } => (*entry, is_append_only)),
-            )?;
+            let number =
+                slot.as_ref().map(|slot| CallNumber { slot: slot.number, serial, attempt });
+            let answer = self.attempt(&link, Request { call, number }, &[], thread).await?;
+
+            let is_new = matches!(answer, Answer::Created(_));
+            let (entry, is_append_only) = match answer {
+                Answer::Created(entry) => (*entry, false),
+                answer => Ok(answer).and_then(
+                    extract!(Answer::Opened { entry, is_append_only } => (*entry, is_append_only)),
+                )?,
+            };
             let file = self.files.insert(entry.ino, options, binding);
-            if creates {
-                self.files
-                    .note_change(&file, &link, thread)
-                    .inspect_err(|_| self.files.remove(&file))?;
+
+            if let OpenTarget::New { parent, name, node, .. } = target.clone() {
+                self.files.note_change(&file, thread);
+                if is_new {
+                    let node = NewNode { now: entry.record.btime, ..node };
+                    file.log.note_creation(Creation { serial, parent, name, node });
+                } else if !link.resumes() {
+                    file.log.note_unlogged(serial);
+                }
             }
-            let opened = self.pages.open(
-                file.id,
-                &entry,
-                options,
-                is_append_only,
-                self.own.get().shared.clock.now(),
-            );
+
+            let now = self.own.get().shared.clock.now();
+            let opened = self.pages.open(file.id, &entry, options, is_append_only, now);
             Ok((entry, opened))
         };
         self.retry(!creates, attempt).await
     }
 
-    /// Opens the clean files in a new link, before another node can delete them.
-    pub async fn reopen_all(self: Arc<Self>, link: Arc<Link>) {
-        for id in self.files.all() {
+    /// Opens the files that a new session has not reclaimed, before another node can delete them.
+    pub async fn reopen_all(&self) {
+        let link = Arc::clone(&self.link.read());
+        let ids: Vec<HandleId> = self.files.all().iter().map(|file| file.id).collect();
+        for id in ids {
+            let Ok(_running) = self.attempts.try_read() else { return };
             if let Ok(file) = self.files.get(id)
                 && let Err(Fault::Failed(errno)) = self.files.bind(&file, &link, &self.bridge).await
             {
@@ -213,9 +417,12 @@ impl Client {
     pub async fn sync(&self, id: HandleId, is_fsync: bool) -> Result<()> {
         let file = self.files.get(id)?;
         let Some(changes) = file.unflushed().or(is_fsync.then_some(0)) else { return Ok(()) };
+        let logged = file.log.last_serial();
+
         let call = if is_fsync { Call::Fsync(id) } else { Call::Flush(id) };
         if self.call(call, 0).await.and_then(extract!(Answer::Synced(is_durable) => is_durable))? {
             file.note_durable(changes);
+            file.log.note_durable(logged);
         }
         Ok(())
     }

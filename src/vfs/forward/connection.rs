@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::call::{Call, Fault, MAX_WEIGHT, Outcome};
+use super::call::{Fault, MAX_WEIGHT, Outcome, Request};
 use super::frame::{
     Decoder, FromLeader, HEARTBEAT, Outgoing, Sender, ToLeader, channel, encode, malformed,
 };
@@ -34,6 +34,8 @@ pub(crate) struct Connection {
     weight: Arc<Semaphore>,
     last_id: AtomicU64,
     pub(super) ended: Cancel,
+    /// The leader speaks a version of the protocol in which a session can be resumed.
+    pub(super) resumes: bool,
 }
 
 /// Cancels a call whose caller has stopped waiting.
@@ -54,7 +56,7 @@ impl Drop for CallGuard<'_> {
 
 impl Connection {
     /// Returns the connection and the body of its request.
-    pub fn new() -> (Arc<Self>, Outgoing) {
+    pub fn new(resumes: bool) -> (Arc<Self>, Outgoing) {
         let (frames, body) = channel();
         let state = State {
             frames: Some(frames),
@@ -67,6 +69,7 @@ impl Connection {
             weight: Arc::new(Semaphore::new(MAX_WEIGHT)),
             last_id: AtomicU64::default(),
             ended: Cancel::default(),
+            resumes,
         };
         (Arc::new(connection), body)
     }
@@ -75,7 +78,8 @@ impl Connection {
         self.state.lock().is_drained
     }
 
-    pub(super) async fn call(&self, call: Call) -> Outcome {
+    pub(super) async fn call(&self, request: Request) -> Outcome {
+        let Request { call, number } = request;
         let weight = Arc::clone(&self.weight)
             .acquire_many_owned(call.weight())
             .await
@@ -86,7 +90,11 @@ impl Connection {
             return Err(Fault::NotRun);
         }
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
-        let frame = encode(ToLeader::Call(id, Box::new(call))).map_err(|_| Errno::TOOBIG)?;
+        let message = match number {
+            Some(number) => ToLeader::Numbered(id, number, Box::new(call)),
+            None => ToLeader::Call(id, Box::new(call)),
+        };
+        let frame = encode(message).map_err(|_| Errno::TOOBIG)?;
         let (sender, answer) = oneshot::channel();
         {
             let mut state = self.state.lock();

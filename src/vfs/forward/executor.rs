@@ -1,22 +1,24 @@
 //! Runs one session's calls on the filesystem. The calling node's kernel has checked permissions.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, MAX_DATA_BYTES, OpenTarget, Query, io_error};
-use super::lock_table::{LockTable, RELEASE_DELAY};
+use super::lock_table::{Lock, LockMode, RELEASE_DELAY};
+use super::resume::durability::Temporary;
+use super::resume::term::Term;
 use super::task::resolve;
-use crate::metadata::NewNode;
+use crate::metadata::{ClientId, NewNode};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{Entry, Lookup, Operations};
+use crate::vfs::handle::{Handle, HandleId, OpenOptions};
+use crate::vfs::interface::{Entry, Lookup, Operations, Position, WriteMode};
 
 pub(super) const MAX_HANDLES: usize = 65_536;
 /// An inode outlives its name for this long after a lookup, for the `open` that follows. The other
@@ -26,16 +28,24 @@ const MAX_REFERENCES: usize = 65_536;
 const LISTING_ENTRIES: usize = 128;
 /// A smaller file is read from the leader, in fewer requests than from a store.
 const MIN_SEALED_BYTES: u64 = 1 << 20;
+/// The same for a node with a store of its own. Below this, the data adds little to the answer.
+const MIN_SEALED_BYTES_WITH_STORE: u64 = 1 << 10;
+/// Each connection to a database in WAL mode has a lock on this byte of its `-shm` file, for as long
+/// as it has that file mapped (sqlite.org/walformat.html).
+const WAL_INDEX_BYTE: u64 = 128;
 /// How often a creation restarts because other nodes create and remove the name meanwhile.
 const CREATE_ATTEMPTS: usize = 16;
 const RELEASE_POLL: Duration = Duration::from_millis(2);
 
 pub(super) struct Executor {
     session: u64,
+    /// Set once a mount that can resume has introduced itself.
+    client: OnceLock<ClientId>,
     fs: Arc<ActiveVfs>,
-    locks: Arc<Mutex<LockTable>>,
+    term: Arc<Term>,
+    min_sealed_bytes: u64,
     /// By the node's number for each.
-    handles: Mutex<HashMap<HandleId, HandleId>>,
+    handles: Mutex<HashMap<HandleId, (HandleId, Ino)>>,
     references: Mutex<VecDeque<(Instant, Ino)>>,
 }
 
@@ -61,18 +71,68 @@ fn subject(call: &Call) -> Option<Ino> {
 }
 
 impl Executor {
-    pub fn new(session: u64, fs: &Arc<ActiveVfs>, locks: &Arc<Mutex<LockTable>>) -> Self {
+    pub fn new(session: u64, fs: &Arc<ActiveVfs>, term: &Arc<Term>, has_store: bool) -> Self {
         Self {
             session,
+            client: OnceLock::new(),
             fs: Arc::clone(fs),
-            locks: Arc::clone(locks),
+            term: Arc::clone(term),
+            min_sealed_bytes: if has_store {
+                MIN_SEALED_BYTES_WITH_STORE
+            } else {
+                MIN_SEALED_BYTES
+            },
             handles: Mutex::default(),
             references: Mutex::default(),
         }
     }
 
-    fn vfs(&self) -> Arc<Vfs> {
+    pub fn vfs(&self) -> Arc<Vfs> {
         Arc::clone(&self.fs.get())
+    }
+
+    pub fn client(&self) -> Option<ClientId> {
+        self.client.get().copied()
+    }
+
+    /// Fails unless the session is new.
+    pub fn set_client(&self, client: ClientId) -> Result<()> {
+        if !self.handles.lock().is_empty() || self.client.set(client).is_err() {
+            return Err(Errno::INVAL.into());
+        }
+        Ok(())
+    }
+
+    /// Returns its number in the lock table. The locks of a client outlast its session.
+    fn lock_owner(&self) -> u64 {
+        self.client().map_or(self.session, |client| client.0)
+    }
+
+    /// Returns the handle that the node knows as `id`.
+    pub fn handle(&self, id: HandleId) -> Result<Arc<Handle>> {
+        let (own, _) = *self.handles.lock().get(&id).ok_or(Errno::BADF)?;
+        self.vfs().shared.handles.get(own)
+    }
+
+    /// Returns whether the call is a write at the end of its file.
+    pub fn appends(&self, call: &Call) -> Result<bool> {
+        let Call::Write { at, mode, .. } = call else { return Ok(false) };
+        if mode.is_mapped {
+            return Ok(false);
+        }
+
+        let was_opened_to_append = self.handle(at.handle)?.options.append;
+        match mode.appends {
+            Some(false) if was_opened_to_append => {
+                Ok(self.vfs().base.inodes.flags(at.ino)?.append_only)
+            }
+            appends => Ok(appends.unwrap_or(was_opened_to_append)),
+        }
+    }
+
+    /// Writes at the given offset, even if the file permits only appends. `at` has the leader's handle.
+    pub async fn overwrite(&self, at: Position, data: &Data, mode: WriteMode) -> Result<()> {
+        resolve(self.fs.write(at, &data.0, WriteMode { is_mapped: true, ..mode })).await
     }
 
     pub fn is_fenced(&self) -> bool {
@@ -95,10 +155,17 @@ impl Executor {
         }
     }
 
+    fn release(&self, id: HandleId, ino: Ino) -> Result<()> {
+        let noted = self.client().map_or(Ok(()), |client| self.term.note_release(ino, client));
+        self.vfs().release(id).and(noted)
+    }
+
     pub fn release_all(&self) {
-        self.locks.lock().remove_session(self.session);
-        for (_, id) in self.handles.lock().drain() {
-            if let Err(error) = self.vfs().release(id) {
+        self.term.locks.lock().remove_session(self.session);
+
+        let handles = std::mem::take(&mut *self.handles.lock());
+        for (id, ino) in handles.into_values() {
+            if let Err(error) = self.release(id, ino) {
                 tracing::warn!(%error, "cannot close a file that a node had open");
             }
         }
@@ -106,7 +173,7 @@ impl Executor {
     }
 
     pub async fn sync_all(&self) -> Result<()> {
-        let handles: Vec<_> = self.handles.lock().values().copied().collect();
+        let handles: Vec<_> = self.handles.lock().values().map(|(id, _)| *id).collect();
         let is_writing =
             |id| self.vfs().shared.handles.get(id).is_ok_and(|handle| handle.options.write);
         for id in handles {
@@ -122,7 +189,7 @@ impl Executor {
 
     pub async fn run(&self, mut call: Call) -> Result<Answer> {
         for id in call.handles() {
-            *id = *self.handles.lock().get(id).ok_or(Errno::BADF)?;
+            *id = self.handles.lock().get(id).ok_or(Errno::BADF)?.0;
         }
         if call.changed().is_some() {
             self.vfs().base.access.refuse_fenced()?;
@@ -138,7 +205,8 @@ impl Executor {
         }
     }
 
-    async fn dispatch(&self, call: Call) -> Result<Answer> {
+    /// Runs a call that names the leader's own handles.
+    pub async fn dispatch(&self, call: Call) -> Result<Answer> {
         let fs = &self.fs;
         match call {
             Call::Query(query) => return Box::pin(self.query(query)).await,
@@ -149,8 +217,8 @@ impl Executor {
                 return Box::pin(self.open(id, target, options)).await;
             }
             Call::Release(id) => {
-                let id = self.handles.lock().remove(&id);
-                id.map_or(Ok(()), |id| self.vfs().release(id))?;
+                let handle = self.handles.lock().remove(&id);
+                handle.map_or(Ok(()), |(id, ino)| self.release(id, ino))?;
             }
             Call::Write { at, data, mode } => {
                 if mode.is_mapped && self.vfs().files.may_only_append(at.handle) {
@@ -171,28 +239,56 @@ impl Executor {
             }
             Call::Fsync(id) => return resolve(fs.fsync(id)).await.map(|()| Answer::Synced(true)),
             Call::SyncDirectory(ino) => resolve(fs.sync_directory(ino)).await?,
-            Call::SetLock { lock, ticket } => {
-                let start = Instant::now();
-                while ticket.is_none()
-                    && start.elapsed() < RELEASE_DELAY
-                    && self.locks.lock().awaits_release(self.session, lock)
-                {
-                    tokio::time::sleep(RELEASE_POLL).await;
-                }
-                let wait = self.locks.lock().set(self.session, lock, ticket)?;
-                if let Some(granted) = wait {
-                    granted.await.map_err(|_| Errno::INTR)?;
-                }
-                let locks = self.locks.lock();
-                return Ok(Answer::Locked {
-                    holds: locks.holds(self.session, lock),
-                    order: locks.changes,
-                });
-            }
-            Call::MayUnlock(lock) => self.locks.lock().note_close(self.session, lock),
-            Call::CancelLock(ticket) => self.locks.lock().cancel(self.session, ticket),
+            Call::SetLock { lock, ticket } => return Box::pin(self.set_lock(lock, ticket)).await,
+            Call::MayUnlock(lock) => self.term.locks.lock().note_close(self.lock_owner(), lock),
+            Call::CancelLock(ticket) => self.term.locks.lock().cancel(self.lock_owner(), ticket),
+            Call::Reclaim(_) => return Err(Errno::INVAL.into()),
         }
         Ok(Answer::Done)
+    }
+
+    async fn set_lock(&self, lock: Lock, ticket: Option<u64>) -> Result<Answer> {
+        let owner = self.lock_owner();
+        let start = Instant::now();
+        while ticket.is_none()
+            && start.elapsed() < RELEASE_DELAY
+            && self.term.locks.lock().awaits_release(owner, lock)
+        {
+            tokio::time::sleep(RELEASE_POLL).await;
+        }
+
+        let wal_index = self.wal_index_of(lock)?;
+        let wait = {
+            let mut locks = self.term.locks.lock();
+            if let Some(path) = wal_index
+                && locks.is_locked_elsewhere(owner, lock.ino, WAL_INDEX_BYTE)
+            {
+                tracing::warn!(
+                    path,
+                    "refusing a second node: SQLite's WAL mode needs shared memory"
+                );
+                return Err(Errno::AGAIN.into());
+            }
+            locks.set(owner, lock, ticket)?
+        };
+        if let Some(granted) = wait {
+            granted.await.map_err(|_| Errno::INTR)?;
+        }
+
+        let locks = self.term.locks.lock();
+        Ok(Answer::Locked { holds: locks.holds(owner, lock), order: locks.changes })
+    }
+
+    /// Returns the file's path if the lock is that with which `SQLite` begins to use a WAL index. Two
+    /// kernels would each map a copy of that, and overwrite each other's commits.
+    fn wal_index_of(&self, lock: Lock) -> Result<Option<String>> {
+        let is_byte = lock.first == WAL_INDEX_BYTE && lock.last == WAL_INDEX_BYTE;
+        if !is_byte || lock.is_flock || lock.mode == LockMode::Unlocked {
+            return Ok(None);
+        }
+        let path = self.vfs().shared.namespace.tree.path_of(lock.ino)?;
+        let path = path.filter(|path| path.ends_with(b"-shm"));
+        Ok(path.map(|path| String::from_utf8_lossy(&path).into_owned()))
     }
 
     async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Box<Entry>> {
@@ -206,7 +302,8 @@ impl Executor {
         let handle = self.vfs().shared.handles.get(id).ok()?;
         let state = handle.node.state.try_read()?;
         let size = state.record().size;
-        let is_stored = !state.is_dirty() && handle.rebuilt.is_none() && size >= MIN_SEALED_BYTES;
+        let is_stored =
+            !state.is_dirty() && handle.rebuilt.is_none() && size >= self.min_sealed_bytes;
         state.record().content.filter(|_| is_stored).map(|cid| Answer::Sealed { cid, size })
     }
 
@@ -236,7 +333,9 @@ impl Executor {
                 }
             }
             Query::Seek { from, to_hole } => Answer::Number(resolve(fs.seek(from, to_hole)).await?),
-            Query::TestLock(lock) => Answer::Conflict(self.locks.lock().test(self.session, lock)),
+            Query::TestLock(lock) => {
+                Answer::Conflict(self.term.locks.lock().test(self.lock_owner(), lock))
+            }
         })
     }
 
@@ -277,11 +376,8 @@ impl Executor {
             if let Some(id) = writer {
                 vfs.shared.handles.get(id)?.note_write();
             } else if waits && truncates {
-                let file = Temporary(
-                    &vfs,
-                    vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() })?,
-                );
-                resolve(self.fs.fsync(file.1)).await?;
+                let options = OpenOptions { write: true, ..OpenOptions::default() };
+                Temporary::open(Arc::clone(&vfs), ino, options)?.fsync().await?;
             } else if waits {
                 resolve(self.fs.sync_directory(ino)).await?;
             }
@@ -328,6 +424,7 @@ impl Executor {
         }
         let fs = &self.fs;
         let creates = matches!(target, OpenTarget::New { .. });
+        let mut is_new = creates;
         let (ino, opened) = match target {
             OpenTarget::Existing(ino) => (ino, resolve(fs.open(ino, options)).await?),
             OpenTarget::New { parent, name: None, node, is_exclusive } => {
@@ -336,12 +433,9 @@ impl Executor {
                 (self.referenced(entry).ino, opened)
             }
             OpenTarget::New { parent, name: Some(name), node, is_exclusive } => {
-                let (ino, is_new) = self.create(parent, &name, node, is_exclusive).await?;
-                match resolve(
-                    fs.open(ino, OpenOptions { truncate: options.truncate && !is_new, ..options }),
-                )
-                .await
-                {
+                let ino;
+                (ino, is_new) = self.create(parent, &name, node, is_exclusive).await?;
+                match resolve(fs.open(ino, options)).await {
                     Err(error) if is(&error, Errno::ROFS) => {
                         return Err(io_error("the leader was deposed while it created a file"));
                     }
@@ -349,24 +443,19 @@ impl Executor {
                 }
             }
         };
+
+        self.client().inspect(|client| self.term.files.note_open(ino, *client));
+        let replaced = self.handles.lock().insert(id, (opened.id, ino));
+        replaced.map_or(Ok(()), |(old, old_ino)| self.release(old, old_ino))?;
         let vfs = self.vfs();
-        let replaced = self.handles.lock().insert(id, opened.id);
-        replaced.map_or(Ok(()), |old| vfs.release(old))?;
         if creates {
             vfs.shared.handles.get(opened.id)?.changed();
         }
+
         let entry = Box::new(resolve(fs.attributes(ino)).await?);
-        Ok(Answer::Opened { entry, is_append_only: vfs.base.inodes.flags(ino)?.append_only })
-    }
-}
-
-/// A handle that ends with its call.
-struct Temporary<'v>(&'v Vfs, HandleId);
-
-impl Drop for Temporary<'_> {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.release(self.1) {
-            tracing::warn!(%error, "cannot close a truncated file");
+        if is_new {
+            return Ok(Answer::Created(entry));
         }
+        Ok(Answer::Opened { entry, is_append_only: vfs.base.inodes.flags(ino)?.append_only })
     }
 }

@@ -1,4 +1,4 @@
-//! The files that this node's programs have open, which outlast a session unless they are dirty.
+//! The files that this node's programs have open, which outlast a session.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use super::call::{Call, Fault, OpenTarget, Outcome};
 use super::link::Link;
 use super::pages::SealedReader;
+use super::resume::write_log::{WriteLog, WriteLogs};
 use super::task::off_runtime;
 use crate::runtime::Bridge;
 use crate::types::Ino;
@@ -21,10 +22,14 @@ pub(super) struct Binding {
     link: Arc<Link>,
     pub id: HandleId,
     bridge: Bridge,
+    is_released: bool,
 }
 
 impl Drop for Binding {
     fn drop(&mut self) {
+        if self.is_released || self.link.ended().is_cancelled() {
+            return;
+        }
         let link = Arc::clone(&self.link);
         let call = Call::Release(self.id);
         // A session that cannot be reached releases its handles by itself.
@@ -43,19 +48,21 @@ struct State {
     changes: u64,
     /// How many of them outlast a failover.
     durable: u64,
+    /// Some of them were lost in a failover.
+    has_failed: bool,
 }
 
 impl State {
-    /// Returns the handle's number in `link`, if it has one. Fails if its changes may be lost.
+    /// Returns the handle's number in `link`, if it has one. Fails if its changes were lost.
     fn id_in(&self, link: &Arc<Link>) -> Outcome<Option<HandleId>> {
+        if self.has_failed {
+            return Err(Errno::IO.into());
+        }
         if Arc::ptr_eq(&self.binding.link, link) {
             return Ok(Some(self.binding.id));
         }
         if link.ended().is_cancelled() {
             return Err(Fault::NotRun);
-        }
-        if self.changes > self.durable && !self.binding.link.is_drained() {
-            return Err(Errno::IO.into());
         }
         Ok(None)
     }
@@ -66,6 +73,7 @@ pub(super) struct OpenFile {
     pub ino: Ino,
     pub options: OpenOptions,
     pub sealed: SealedReader,
+    pub log: Arc<WriteLog>,
     state: Mutex<State>,
 }
 
@@ -78,7 +86,30 @@ impl OpenFile {
 
     pub fn note_durable(&self, changes: u64) {
         let mut state = self.state.lock();
-        state.durable = state.durable.max(changes);
+        if !state.has_failed {
+            state.durable = state.durable.max(changes);
+        }
+    }
+
+    /// Makes every further call on the handle fail, if it has changes that are not durable.
+    pub fn fail_if_dirty(&self) {
+        let mut state = self.state.lock();
+        state.has_failed |= state.changes > state.durable;
+    }
+
+    pub fn rebind(&self, binding: Binding) {
+        self.state.lock().binding = binding;
+    }
+
+    /// Releases the handle at once if this node leads. An unlink often follows, which is cheaper for a
+    /// file that is not open.
+    pub async fn release(self: Arc<Self>) {
+        let Some(file) = Arc::into_inner(self) else { return };
+        let mut binding = file.state.into_inner().binding;
+        if matches!(*binding.link, Link::Local(_)) {
+            let released = binding.link.call(Call::Release(binding.id)).await;
+            binding.is_released = released.is_ok();
+        }
     }
 }
 
@@ -88,18 +119,21 @@ pub(super) struct OpenFiles {
     open: RwLock<HashMap<HandleId, Arc<OpenFile>>>,
     /// The handles that have written to each inode, with the thread that did so last.
     writers: Mutex<HashMap<Ino, HashMap<HandleId, u32>>>,
+    pub logs: WriteLogs,
 }
 
 impl OpenFiles {
     pub fn new_binding(&self, link: &Arc<Link>, bridge: &Bridge) -> Binding {
         let id = HandleId(self.last_id.fetch_add(1, Ordering::Relaxed) + 1);
-        Binding { link: Arc::clone(link), id, bridge: bridge.clone() }
+        Binding { link: Arc::clone(link), id, bridge: bridge.clone(), is_released: false }
     }
 
     pub fn insert(&self, ino: Ino, options: OpenOptions, binding: Binding) -> Arc<OpenFile> {
         let id = binding.id;
-        let state = Mutex::new(State { binding, changes: 0, durable: 0 });
-        let file = Arc::new(OpenFile { id, ino, options, sealed: SealedReader::default(), state });
+        let state = Mutex::new(State { binding, changes: 0, durable: 0, has_failed: false });
+        let log = self.logs.open(ino);
+        let sealed = SealedReader::default();
+        let file = Arc::new(OpenFile { id, ino, options, sealed, log, state });
         self.open.write().insert(id, Arc::clone(&file));
         file
     }
@@ -108,12 +142,14 @@ impl OpenFiles {
         Ok(self.open.read().get(&id).cloned().ok_or(Errno::BADF)?)
     }
 
-    pub fn all(&self) -> Vec<HandleId> {
-        self.open.read().keys().copied().collect()
+    pub fn all(&self) -> Vec<Arc<OpenFile>> {
+        self.open.read().values().cloned().collect()
     }
 
     pub fn remove(&self, file: &OpenFile) {
-        self.open.write().remove(&file.id);
+        if self.open.write().remove(&file.id).is_some() {
+            self.logs.close(file.ino);
+        }
         let mut writers = self.writers.lock();
         if let Some(handles) = writers.get_mut(&file.ino) {
             handles.remove(&file.id);
@@ -123,25 +159,30 @@ impl OpenFiles {
         }
     }
 
-    /// Records that `link` has made a change. Fails if the file has moved to another link meanwhile.
-    pub fn note_change(&self, file: &OpenFile, link: &Arc<Link>, thread: u32) -> Outcome<()> {
-        self.writers.lock().entry(file.ino).or_default().insert(file.id, thread);
-        let mut state = file.state.lock();
-        state.changes += 1;
-        if Arc::ptr_eq(&state.binding.link, link) || link.is_drained() {
-            Ok(())
-        } else {
-            Err(Errno::IO.into())
+    /// Records a change that the handle's close must flush.
+    pub fn note_change(&self, file: &OpenFile, thread: u32) {
+        let open = self.open.read();
+        if open.contains_key(&file.id) {
+            self.writers.lock().entry(file.ino).or_default().insert(file.id, thread);
         }
+        file.state.lock().changes += 1;
     }
 
-    /// Returns the dirty handles of `ino` in `link`, each with the thread that wrote last.
-    pub fn dirty(&self, ino: Ino, link: &Arc<Link>) -> Vec<(HandleId, u32)> {
+    /// Returns the dirty handles of `ino`, each with the thread that wrote last.
+    pub fn dirty(&self, ino: Ino) -> Vec<(Arc<OpenFile>, u32)> {
         let writers = self.writers.lock().get(&ino).cloned().unwrap_or_default();
-        let is_dirty = |file: Arc<OpenFile>| {
-            file.unflushed().is_some() && Arc::ptr_eq(&file.state.lock().binding.link, link)
+        let dirty = |(id, thread)| {
+            let file = self.get(id).ok().filter(|file| file.unflushed().is_some())?;
+            let has_failed = file.state.lock().has_failed;
+            (!has_failed).then_some((file, thread))
         };
-        writers.into_iter().filter(|(id, _)| self.get(*id).is_ok_and(is_dirty)).collect()
+        writers.into_iter().filter_map(dirty).collect()
+    }
+
+    /// Returns a handle of `ino` that still works.
+    pub fn any_of(&self, ino: Ino) -> Option<Arc<OpenFile>> {
+        let open = self.open.read();
+        open.values().find(|file| file.ino == ino && !file.state.lock().has_failed).cloned()
     }
 
     /// Returns the file's handle in `link`, where it is opened again if necessary.
@@ -170,7 +211,6 @@ impl OpenFiles {
         let mut state = file.state.lock();
         if state.id_in(link)?.is_none() {
             state.binding = binding;
-            state.durable = state.changes;
         }
         Ok(state.binding.id)
     }

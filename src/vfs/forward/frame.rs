@@ -14,10 +14,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::call::{Answer, Call, MAX_DATA_BYTES, Outcome};
+use super::call::{Answer, Call, CallNumber, MAX_DATA_BYTES, Outcome};
 use crate::runtime::buffers::Buffer;
 
-pub(crate) const PROTOCOL_VERSION: u32 = 2;
+pub(crate) const PROTOCOL_VERSION: u32 = 3;
+/// This version has no numbered calls and no reclaims, and is otherwise the same.
+pub(crate) const OLDEST_PROTOCOL_VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
@@ -29,6 +31,7 @@ pub(super) enum ToLeader {
     Call(u64, Box<Call>),
     /// Ends a call before any later one begins. It is still answered.
     Cancel(u64),
+    Numbered(u64, CallNumber, Box<Call>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -45,7 +48,7 @@ pub(super) trait Message: Serialize + DeserializeOwned {
 
 impl Message for ToLeader {
     fn payload(&mut self) -> Option<&mut Bytes> {
-        let Self::Call(_, call) = self else { return None };
+        let (Self::Call(_, call) | Self::Numbered(_, _, call)) = self else { return None };
         let Call::Write { data, .. } = &mut **call else { return None };
         Some(&mut data.0)
     }

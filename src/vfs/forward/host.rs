@@ -1,22 +1,24 @@
 //! The sessions that run on this node.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::lock_table::LockTable;
-use super::session::{Session, Validity};
+use super::resume::term::{Leadership, Term};
+use super::session::{Applicant, Session};
 use super::task::off_runtime;
 use crate::vfs::active::ActiveVfs;
+use crate::vfs::error::Result;
 
 /// After this long, a drain leaves the remaining sessions to end as in a failover.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Host {
     active: Arc<ActiveVfs>,
-    locks: Arc<Mutex<LockTable>>,
+    /// The last term in which this node has led.
+    term: Mutex<Option<Arc<Term>>>,
     sessions: Mutex<Vec<Arc<Session>>>,
     /// The number of the last session. None begins while this is locked.
     admission: Mutex<u64>,
@@ -26,29 +28,113 @@ impl Host {
     pub fn new(active: &Arc<ActiveVfs>) -> Self {
         Self {
             active: Arc::clone(active),
-            locks: Arc::default(),
+            term: Mutex::default(),
             sessions: Mutex::default(),
             admission: Mutex::default(),
         }
     }
 
-    /// Begins a session in place of the node's last one. Returns `None` during a drain.
-    pub fn admit(&self, node: &str, is_writable: bool, is_valid: Validity) -> Option<Arc<Session>> {
+    fn current_term(&self) -> Option<Arc<Term>> {
+        self.term.lock().clone().filter(|term| term.is_valid())
+    }
+
+    /// Begins a term with its grace period, unless that epoch has begun already.
+    pub fn lead(&self, leadership: Leadership) -> Result<()> {
+        let mut term = self.term.lock();
+        let has_begun = term.as_ref().is_some_and(|last| last.leadership.epoch == leadership.epoch);
+        if has_begun || !(leadership.is_valid)() {
+            return Ok(());
+        }
+
+        // Their handles have moved to the new filesystem, where a replay may create the same inodes.
+        term.iter().for_each(|last| last.close());
+        self.end_sessions();
+        let vfs = Arc::clone(&self.active.get());
+        *term = Some(Term::begin(leadership, &vfs)?);
+        Ok(())
+    }
+
+    /// Begins a session in place of the node's last one. Returns `None` during a drain, and unless
+    /// this node leads.
+    pub fn admit(&self, applicant: Applicant) -> Option<Arc<Session>> {
+        let term = self.current_term()?;
+        if !applicant.resumes {
+            term.roster.lock().replace_clients_of(&applicant.node);
+        }
+        self.begin_session(applicant, Some(term))
+    }
+
+    /// Begins a session that reads this node's own tree. Returns `None` during a drain.
+    pub fn admit_reader(&self, own: &str) -> Option<Arc<Session>> {
+        let has_lease = Arc::new(|| true);
+        let node = own.to_owned();
+        self.begin_session(Applicant { node, has_lease, has_store: false, resumes: false }, None)
+    }
+
+    fn begin_session(&self, applicant: Applicant, term: Option<Arc<Term>>) -> Option<Arc<Session>> {
         let mut last = self.admission.try_lock()?;
         *last += 1;
-        let session = Session::new(*last, node, &self.active, &self.locks, is_writable, is_valid);
-        let mut sessions = self.sessions.lock();
-        sessions.iter().filter(|old| old.node == node).for_each(|old| old.ended.cancel());
-        sessions.push(Arc::clone(&session));
+
+        let earlier = self.sessions.lock().clone();
+        earlier.iter().filter(|old| old.node == applicant.node).for_each(|old| old.end());
+        let session = Session::new(*last, applicant, &self.active, term);
+        self.sessions.lock().push(Arc::clone(&session));
         Some(session)
     }
 
-    /// Frees the handles and locks of the sessions that have ended. Call it several times a second.
-    pub fn sweep(&self) {
+    /// Gives up the clients that will not return, ends the grace period when it is time, and frees the
+    /// handles of the sessions that have ended. Call it several times a second.
+    pub fn sweep(&self, has_lease: &dyn Fn(&str) -> bool) {
+        if let Some(term) = self.current_term()
+            && let Err(error) = self.review_clients(&term, has_lease)
+            && error.errno().0 != libc::EROFS
+        {
+            tracing::warn!(%error, "cannot update the list of the mounts; retrying");
+        }
+        self.sweep_sessions();
+    }
+
+    fn review_clients(&self, term: &Arc<Term>, has_lease: &dyn Fn(&str) -> bool) -> Result<()> {
+        let patience = term.leadership.patience;
+        let mut gone = term.roster.lock().overdue(Instant::now(), patience, has_lease);
+        let is_handing_over = self.admission.is_locked();
+        let sessions = self.sessions.lock().clone();
+        gone.extend(sessions.iter().filter_map(|one| one.abandoned_client(is_handing_over)));
+
+        if !gone.is_empty() {
+            term.expire(&gone)?;
+        }
+        term.end_grace_if_complete()
+    }
+
+    fn sweep_sessions(&self) {
         let sessions = self.sessions.lock().clone();
         for session in sessions.iter().filter(|session| session.sweep()) {
             self.sessions.lock().retain(|other| !Arc::ptr_eq(other, session));
         }
+    }
+
+    fn end_sessions(&self) {
+        let sessions = self.sessions.lock().clone();
+        for session in sessions {
+            session.end();
+        }
+        self.sweep_sessions();
+    }
+
+    /// Drains the sessions for an unmount. The successor need not wait for `own`, which is this node.
+    pub fn close(&self, own: &str) {
+        let _drained = self.drain(own);
+        if let Some(term) = self.current_term() {
+            let sessions = self.sessions.lock().clone();
+            let own_sessions = sessions.iter().filter(|session| session.node == own);
+            let clients: Vec<_> = own_sessions.filter_map(|session| session.client()).collect();
+            if let Err(error) = term.expire(&clients) {
+                tracing::warn!(%error, "cannot note that this mount has ended");
+            }
+            term.close();
+        }
+        self.end_sessions();
     }
 
     /// Runs `work` while the sessions change nothing. Returns `None` if their running changes do not
@@ -63,7 +149,7 @@ impl Host {
         Some(work())
     }
 
-    /// Ends every session with its changes durable, so that open files continue on the next leader.
+    /// Ends every session with its changes durable, so that the next leader needs no replay.
     /// No session begins while the guard exists. `own` is the name of this node.
     pub fn drain(&self, own: &str) -> MutexGuard<'_, u64> {
         let admission = self.admission.lock();
@@ -85,7 +171,7 @@ impl Host {
         for session in sessions {
             session.ended.cancel();
         }
-        self.sweep();
+        self.sweep_sessions();
         admission
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::call::{Call, Outcome};
+use super::call::{Call, Outcome, Request};
 use super::connection::Connection;
 use super::session::Session;
 use crate::runtime::Cancel;
@@ -15,9 +15,21 @@ pub(crate) enum Link {
 
 impl Link {
     pub(super) async fn call(&self, call: Call) -> Outcome {
+        self.send(call.into()).await
+    }
+
+    pub(super) async fn send(&self, request: Request) -> Outcome {
         match self {
-            Self::Remote(connection) => connection.call(call).await,
-            Self::Local(session) => Box::pin(session.call(call)).await,
+            Self::Remote(connection) => connection.call(request).await,
+            Self::Local(session) => Box::pin(session.call(request)).await,
+        }
+    }
+
+    /// Returns whether its leader can take over from an earlier session, and lets a successor do so.
+    pub(super) fn resumes(&self) -> bool {
+        match self {
+            Self::Remote(connection) => connection.resumes,
+            Self::Local(session) => session.is_writable,
         }
     }
 

@@ -40,6 +40,10 @@ pub(crate) struct Lock {
 impl Lock {
     pub const END: u64 = i64::MAX as u64;
 
+    fn is_valid(self) -> bool {
+        self.first <= self.last && self.last <= Self::END
+    }
+
     /// Returns the request that releases everything that its owner has on the file.
     pub(super) fn release(self) -> Self {
         Self { mode: LockMode::Unlocked, first: 0, last: Self::END, ..self }
@@ -191,7 +195,7 @@ impl LockTable {
         lock: Lock,
         ticket: Option<u64>,
     ) -> Result<Option<oneshot::Receiver<()>>, Errno> {
-        if lock.first > lock.last || lock.last > Lock::END {
+        if !lock.is_valid() {
             return Err(Errno::INVAL);
         }
         let claim = Claim::new(session, lock);
@@ -229,18 +233,59 @@ impl LockTable {
         Ok(Some(wait))
     }
 
+    /// Returns whether another session has a lock of any kind on one byte of a file.
+    pub fn is_locked_elsewhere(&self, session: u64, ino: Ino, byte: u64) -> bool {
+        let covers = |lock: Lock| !lock.is_flock && (lock.first..=lock.last).contains(&byte);
+        let mut claims = self.held.get(&ino).into_iter().flatten();
+        claims.any(|held| held.session != session && covers(held.lock))
+    }
+
+    /// Replaces all locks of a session. Returns those that another session is in the way of.
+    pub fn reclaim(&mut self, session: u64, locks: Vec<Lock>) -> Vec<Lock> {
+        self.forget_session(session);
+
+        let mut refused = Vec::new();
+        for lock in locks {
+            let claim = Claim::new(session, lock);
+            let has_room = self.counts.get(&session).is_none_or(|count| *count <= MAX_LOCKS);
+            if lock.is_valid() && has_room && self.blockers(claim).next().is_none() {
+                self.apply(claim);
+            } else {
+                refused.push(lock);
+            }
+        }
+        self.grant_waiters();
+        refused
+    }
+
+    /// Records a lock without regard to the others, in a node's copy of its own locks.
+    pub fn record(&mut self, lock: Lock) {
+        if lock.is_valid() {
+            self.apply(Claim::new(0, lock));
+        }
+    }
+
+    /// Returns the ranges that are locked in a file.
+    pub fn locks_on(&self, ino: Ino) -> Vec<Lock> {
+        self.held.get(&ino).into_iter().flatten().map(|held| held.lock).collect()
+    }
+
     pub fn cancel(&mut self, session: u64, ticket: u64) {
         self.waiters.retain(|waiter| (waiter.claim.session, waiter.ticket) != (session, ticket));
     }
 
     pub fn remove_session(&mut self, session: u64) {
+        self.forget_session(session);
+        self.grant_waiters();
+    }
+
+    fn forget_session(&mut self, session: u64) {
         self.waiters.retain(|waiter| waiter.claim.session != session);
         self.counts.remove(&session);
         self.held.retain(|_, all| {
             all.retain(|held| held.session != session);
             !all.is_empty()
         });
-        self.grant_waiters();
     }
 }
 

@@ -32,27 +32,26 @@ pub(super) struct LockRequest {
 impl LockRequest {
     pub async fn run(self) -> Result<()> {
         let Self { client, lock, .. } = &self;
-        let held = client.held.on(lock.ino).into_iter().find(|held| held.has_owner_of(lock));
         let mut flushed = Ok(());
         if lock.mode == LockMode::Unlocked {
-            let Some(held) = &held else { return Ok(()) };
-            for (id, _) in client.files.dirty(lock.ino, &held.link) {
+            let Some(held) = client.held.owner_of(lock) else { return Ok(()) };
+            for (file, _) in client.files.dirty(lock.ino) {
                 // A handle that is released meanwhile was flushed by its close.
-                let synced = client.sync(id, false).await;
-                flushed = flushed.and(
-                    synced.or_else(|error| client.files.get(id).map_or(Ok(()), |_| Err(error))),
-                );
+                let synced = client.sync(file.id, false).await;
+                if client.files.get(file.id).is_ok() {
+                    flushed = flushed.and(synced);
+                }
             }
             if *lock == lock.release() {
-                return flushed.and(release(client, held.clone()).await);
+                return flushed.and(release(client, held).await);
             }
         }
-        flushed.and(client.retry(true, |link| self.attempt(link, held.as_ref())).await)
+        flushed.and(client.retry(true, |link, _| self.attempt(link)).await)
     }
 
-    async fn attempt(&self, link: Arc<Link>, held: Option<&Held>) -> Outcome<()> {
+    async fn attempt(&self, link: Arc<Link>) -> Outcome<()> {
         let Self { handle, lock, ticket, .. } = *self;
-        if held.is_some_and(|held| held.link.ended().is_cancelled()) {
+        if self.client.held.owner_of(&lock).is_some_and(|held| held.is_lost) {
             return Err(Errno::IO.into());
         }
         if link.ended().is_cancelled() {
@@ -66,6 +65,8 @@ impl LockRequest {
         if !link.is_writable() && lock.mode == LockMode::Exclusive {
             return Err(Errno::NOLCK.into());
         }
+
+        self.client.held.before_request(lock, ticket.is_some());
         let answer = tokio::select! {
             biased;
             answer = link.call(Call::SetLock { lock, ticket }) => answer?,
@@ -73,7 +74,7 @@ impl LockRequest {
         };
         let (holds, order) =
             Ok(answer).and_then(extract!(Answer::Locked { holds, order } => (holds, order)))?;
-        self.client.held.update(Held { lock, handle, link, order }, holds);
+        self.client.held.update(Held { lock, handle, order, is_lost: false }, holds);
         self.client.invalidate_all();
         self.client.own.get().base.kernel.invalidate_attributes(lock.ino);
         Ok(())
@@ -90,13 +91,24 @@ impl LockRequest {
     }
 }
 
+/// Releases all locks of an owner on a file. Fails if they may have ended before.
 async fn release(client: &Client, held: Held) -> Result<()> {
-    let outcome = held.link.call(Call::SetLock { lock: held.lock.release(), ticket: None }).await;
-    let order = if let Ok(Answer::Locked { order, .. }) = outcome { order } else { u64::MAX };
-    client
-        .held
-        .update(Held { order, ..held }, matches!(outcome, Ok(Answer::Locked { holds: true, .. })));
-    outcome.map(drop).map_err(|_| io_error("the lock was lost in a failover"))
+    let breaks = client.breaks();
+    let was_lost = client.held.remove(&held.lock);
+
+    let lock = held.lock.release();
+    let unlock = |link: Arc<Link>, _| async move {
+        if link.ended().is_cancelled() {
+            return Err(Fault::NotRun);
+        }
+        link.call(Call::SetLock { lock, ticket: None }).await
+    };
+    client.retry(true, unlock).await?;
+
+    if was_lost || client.breaks() != breaks {
+        return Err(io_error("the lock was lost in a failover"));
+    }
+    Ok(())
 }
 
 /// The locks that end with a close. They are released even if a signal ends its flush.

@@ -7,28 +7,28 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, OpenTarget, Query, extract};
 use super::client::Client;
-use super::files::OpenFiles;
-use super::held_locks::HeldLocks;
 use super::link::Link;
 use super::lock_table::Lock;
 use super::locking::{Closing, Interruptible, LockRequest};
-use super::pages::Pages;
-use super::read_windows::ReadWindows;
+use super::mappings::Mappings;
+use super::resume::log_budget::LogBudget;
+use super::resume::reconnect::reconnect;
 use super::task::{off_runtime, steps_of};
-use super::xattr_presence::XattrPresence;
-use crate::metadata::{InodeFlags, NewNode, RenameMode};
+use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::runtime::Cancel;
 use crate::types::{Ino, Name};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::caller::{CALLING_THREAD, Caller};
 use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{Entry, Lookup, Opened, Operations, Position, Response, WriteMode};
+use crate::vfs::interface::{
+    CacheTimes, Entry, Lookup, Opened, Operations, Position, Response, WriteMode,
+};
 use crate::vfs::ops::attr::{SetAttr, StatFs};
 use crate::vfs::ops::dir::DirEntry;
 use crate::vfs::ops::xattr::VIRTUAL_PREFIX;
@@ -38,24 +38,24 @@ const THREAD_PATIENCE: Duration = Duration::from_millis(2);
 
 pub(crate) struct ForwardingVfs {
     client: Arc<Client>,
+    /// The client may still be moving to it.
+    newest_link: Mutex<Arc<Link>>,
+    log_budget: Arc<LogBudget>,
+    mappings: Mutex<Mappings>,
     interruptible: Interruptible,
 }
 
 impl ForwardingVfs {
     pub fn new(own: &Arc<ActiveVfs>, link: Link, patience: Duration) -> Arc<Self> {
-        let client = Client {
-            own: Arc::clone(own),
-            bridge: own.get().bridge().clone(),
-            link: RwLock::new(Arc::new(link)),
-            files: OpenFiles::default(),
-            held: HeldLocks::default(),
-            pages: Pages::new(),
-            windows: ReadWindows::new(),
-            xattrs: XattrPresence::new(),
-            patience,
-            is_starting: true.into(),
-        };
-        Arc::new(Self { client: Arc::new(client), interruptible: Arc::default() })
+        let link = Arc::new(link);
+        let client = Client::new(own, Arc::clone(&link), patience);
+        Arc::new(Self {
+            log_budget: LogBudget::new(&client, own.get().shared.options.dirty_bytes),
+            client,
+            newest_link: Mutex::new(link),
+            mappings: Mutex::default(),
+            interruptible: Arc::default(),
+        })
     }
 
     /// Until this call, programs wait for the first leader instead of finding the mount read-only.
@@ -64,19 +64,21 @@ impl ForwardingVfs {
     }
 
     pub fn current_link(&self) -> Arc<Link> {
-        Arc::clone(&self.client.link.read())
+        Arc::clone(&self.newest_link.lock())
     }
 
     /// Ends the current link, and continues on another.
     pub fn set_link(&self, link: Link) {
-        let client = &self.client;
         let link = Arc::new(link);
-        self.current_link().ended().cancel();
-        *client.link.write() = Arc::clone(&link);
-        client.invalidate_all();
-        client
-            .bridge
-            .spawn(off_runtime(client.bridge.clone(), Arc::clone(client).reopen_all(link)));
+        std::mem::replace(&mut *self.newest_link.lock(), Arc::clone(&link)).ended().cancel();
+
+        let bridge = &self.client.bridge;
+        bridge.spawn(off_runtime(bridge.clone(), reconnect(Arc::clone(&self.client), link)));
+    }
+
+    /// Lets memory mappings show other nodes' changes. Call it several times a second.
+    pub fn refresh_mappings(&self) {
+        self.mappings.lock().refresh(&self.client);
     }
 
     /// Starts `work`. On the leader, work that `may_sync` stays off the threads that read requests.
@@ -106,7 +108,13 @@ impl ForwardingVfs {
             Call::Query(_) | Call::Write { .. } => false,
             _ => true,
         };
-        self.run(may_sync, |client, thread| async move { take(client.call(call, thread).await?) })
+        let budget = call.changed().map(|_| Arc::clone(&self.log_budget));
+        self.run(may_sync, |client, thread| async move {
+            if let Some(budget) = budget {
+                budget.make_room().await;
+            }
+            take(client.call(call, thread).await?)
+        })
     }
 
     fn query<T: 'static>(&self, query: Query, take: fn(Answer) -> Result<T>) -> Response<T> {
@@ -186,7 +194,17 @@ impl Operations for ForwardingVfs {
     }
 
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
-        self.attributes(ino)
+        self.run(false, |client, thread| async move {
+            let answer = client.call(Call::Query(Query::Attributes(ino)), thread).await;
+            let entry = answer.and_then(extract!(Answer::Entry(entry) => *entry))?;
+            if !client.hides_change(&entry) {
+                return Ok(entry);
+            }
+
+            // A different mtime makes the kernel drop the pages, and `stat` asks again.
+            let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
+            Ok(Entry { record, times: CacheTimes::default(), ..entry })
+        })
     }
 
     fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry> {
@@ -282,7 +300,8 @@ impl Operations for ForwardingVfs {
     }
 
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
-        self.call(Call::Write { at, data: Data::copy_of(data), mode }, extract!(Answer::Done => ()))
+        let call = Call::Write { at, data: Data::copy_of(data), mode };
+        self.call(call, extract!(Answer::Done | Answer::Written { .. } => ()))
     }
 
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
@@ -312,8 +331,9 @@ impl Operations for ForwardingVfs {
             let closing = Closing { client, locks };
             let flushed = closing.client.sync(id, false).await;
             if let Some(held) = flock {
-                // If the link has ended, so has the lock.
-                drop(held.link.call(Call::MayUnlock(held.lock)).await);
+                // It is only a hint, which the next leader can do without.
+                let link = Arc::clone(&closing.client.link.read());
+                drop(link.call(Call::MayUnlock(held.lock)).await);
             }
             flushed.and(closing.release().await)
         })
@@ -333,7 +353,9 @@ impl Operations for ForwardingVfs {
             client.windows.remove(id);
             let mut locks = client.held.on(file.ino);
             locks.retain(|held| held.handle == id);
-            Closing { client, locks }.release().await
+            let closing = Closing { client, locks };
+            file.release().await;
+            closing.release().await
         })
     }
 

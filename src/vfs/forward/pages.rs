@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
 use crate::content::{LeafSpan, Link};
+use crate::metadata::InodeRecord;
 use crate::runtime::buffers;
 use crate::types::{Cid, Ino, Timestamp};
 use crate::vfs::active::{CACHED_FILES, SHARED_TTL};
@@ -55,6 +56,11 @@ impl Pages {
 
     pub fn invalidate_all(&self) {
         self.locks.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Returns whether the kernel's pages of a file may be from another version than `record`.
+    pub fn has_changed_since_open(&self, ino: Ino, record: &InodeRecord) -> bool {
+        self.opened.get(&ino) != Some((record.version, record.ctime))
     }
 
     pub fn open(

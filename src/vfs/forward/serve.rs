@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::call::{Call, Fault, MAX_WEIGHT};
+use super::call::{Fault, MAX_WEIGHT, Request};
 use super::frame::{Decoder, FromLeader, Outgoing, Sender, ToLeader, channel, encode, malformed};
 use super::session::Session;
 use super::task::off_runtime;
@@ -78,7 +78,10 @@ impl Server {
                     self.running.remove(&finished??);
                 }
                 match decoder.take()? {
-                    Some(ToLeader::Call(id, call)) => self.start(id, *call).await?,
+                    Some(ToLeader::Call(id, call)) => self.start(id, Request::from(*call)).await?,
+                    Some(ToLeader::Numbered(id, number, call)) => {
+                        self.start(id, Request { call: *call, number: Some(number) }).await?;
+                    }
                     Some(ToLeader::Cancel(id)) => self.cancel(id).await?,
                     None => break,
                 }
@@ -96,9 +99,9 @@ impl Server {
         Ok(())
     }
 
-    async fn start(&mut self, id: u64, call: Call) -> io::Result<()> {
+    async fn start(&mut self, id: u64, request: Request) -> io::Result<()> {
         let weight = Arc::clone(&self.weight)
-            .acquire_many_owned(call.weight())
+            .acquire_many_owned(request.call.weight())
             .await
             .map_err(io::Error::other)?;
         let cancel = Cancel::default();
@@ -111,7 +114,7 @@ impl Server {
             Box::pin(async move {
                 tokio::select! {
                     biased;
-                    outcome = session.call(call) => outcome,
+                    outcome = session.call(request) => outcome,
                     () = cancel.cancelled() => Err(Fault::Unknown),
                 }
             }),

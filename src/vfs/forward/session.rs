@@ -1,31 +1,45 @@
-//! The lifetime of one node's handles and locks on the leader.
+//! The lifetime of one node's connection and handles on the leader.
 
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
+use std::time::Instant;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use rustix::io::Errno;
 
-use super::call::{Call, Fault, Outcome};
+use super::call::{Answer, Fault, Outcome, Request};
 use super::executor::Executor;
-use super::lock_table::LockTable;
+use super::resume::sequencer::Sequencer;
+use super::resume::term::{Term, Validity};
+use crate::metadata::ClientId;
 use crate::runtime::{Bridge, Cancel};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::error::Result;
 
-/// Returns whether the leader's term and the node's lease still last.
-pub(super) type Validity = Box<dyn Fn() -> bool + Send + Sync>;
+/// A node that asks for a session.
+pub(crate) struct Applicant {
+    pub node: String,
+    /// Returns whether its present lease still lasts.
+    pub has_lease: Validity,
+    pub has_store: bool,
+    /// It speaks a version of the protocol in which a session can be resumed.
+    pub resumes: bool,
+}
 
 pub(crate) struct Session {
     pub(super) node: String,
+    number: u64,
     pub(super) is_writable: bool,
     pub(super) bridge: Bridge,
     pub(super) ended: Cancel,
     pub(super) disconnected: Cancel,
-    is_valid: Validity,
-    executor: Executor,
+    /// When its end was first noticed.
+    ended_at: OnceLock<Instant>,
+    has_lease: Validity,
+    term: Arc<Term>,
+    sequencer: Sequencer,
     /// Shared during each step of a call, so that none overlaps the release of the locks.
     steps: RwLock<()>,
     /// Shared during each call that is not repeatable.
@@ -34,30 +48,45 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// Without a `term`, the session only reads this node's own tree.
     pub(super) fn new(
         number: u64,
-        node: &str,
+        applicant: Applicant,
         active: &Arc<ActiveVfs>,
-        locks: &Arc<Mutex<LockTable>>,
-        is_writable: bool,
-        is_valid: Validity,
+        term: Option<Arc<Term>>,
     ) -> Arc<Self> {
+        let Applicant { node, has_lease, has_store, .. } = applicant;
+        let is_writable = term.is_some();
+        let term = term.unwrap_or_else(Term::without_leader);
+        let executor = Executor::new(number, active, &term, has_store);
         Arc::new(Self {
-            node: node.to_owned(),
+            sequencer: Sequencer::new(executor, &term, &node, number),
+            node,
+            number,
             is_writable,
             bridge: active.get().bridge().clone(),
             ended: Cancel::default(),
             disconnected: Cancel::default(),
-            is_valid,
-            executor: Executor::new(number, active, locks),
+            ended_at: OnceLock::new(),
+            has_lease,
+            term,
             steps: RwLock::default(),
             changes: tokio::sync::RwLock::default(),
             is_drained: AtomicBool::default(),
         })
     }
 
+    pub(super) fn client(&self) -> Option<ClientId> {
+        self.sequencer.executor.client()
+    }
+
     fn has_ended(&self) -> bool {
-        if !(self.is_valid)() {
+        let is_expired = |client| !self.term.roster.lock().contains(client);
+        if self.is_writable
+            && (!self.term.is_valid()
+                || !(self.has_lease)()
+                || self.client().is_some_and(is_expired))
+        {
             self.ended.cancel();
         }
         self.ended.is_cancelled()
@@ -67,18 +96,46 @@ impl Session {
         self.is_drained.load(Ordering::Acquire)
     }
 
-    pub(super) async fn call(&self, call: Call) -> Outcome {
-        let _change = (!call.is_repeatable())
+    pub(super) async fn call(&self, request: Request) -> Outcome {
+        if !self.term.grace_ended.is_cancelled() && !request.is_reclaim() {
+            tokio::select! {
+                () = self.term.grace_ended.cancelled() => {}
+                () = self.ended.cancelled() => return Err(Fault::NotRun),
+            }
+        }
+        let _change = (!request.call.is_repeatable())
             .then(|| self.changes.try_read())
             .transpose()
             .map_err(|_| Fault::NotRun)?;
-        if !self.is_writable && call.changed().is_some() {
+        if !self.is_writable && request.call.changed().is_some() {
             return Err(Errno::ROFS.into());
         }
-        let mut work = Box::pin(self.executor.run(call));
+
+        let result = self.run_in_steps(request).await?;
+        result.map_err(|error| match error.errno().0 {
+            // A client finds out for itself how far the call has come.
+            libc::EROFS | libc::EIO if self.is_deposed() && self.client().is_some() => {
+                Fault::Unknown
+            }
+            libc::EROFS if self.is_deposed() => Fault::NotRun,
+            libc::EIO => {
+                tracing::error!(%error, node = self.node, "a forwarded call failed");
+                error.into()
+            }
+            _ => error.into(),
+        })
+    }
+
+    fn is_deposed(&self) -> bool {
+        self.is_writable && self.sequencer.executor.is_fenced()
+    }
+
+    /// Fails if the session ends before the call does.
+    async fn run_in_steps(&self, request: Request) -> Outcome<Result<Answer>> {
+        let mut work = Box::pin(self.sequencer.run(request));
         let mut ended = std::pin::pin!(self.ended.cancelled());
         let mut fault = Fault::NotRun;
-        let result = poll_fn(|context| {
+        poll_fn(|context| {
             let _step = self.steps.read();
             if self.has_ended() || ended.as_mut().poll(context).is_ready() {
                 return Poll::Ready(Err(fault));
@@ -86,17 +143,11 @@ impl Session {
             fault = Fault::Unknown;
             // A step that outlasts the term may have synced a follower's tree, which always succeeds.
             work.as_mut().poll(context).map(|result| {
-                if result.is_ok() && self.has_ended() { Err(fault) } else { Ok(result) }
+                let is_doubtful = result.is_ok() || self.client().is_some();
+                if is_doubtful && self.has_ended() { Err(fault) } else { Ok(result) }
             })
-        });
-        result.await?.map_err(|error| match error.errno().0 {
-            libc::EROFS if self.is_writable && self.executor.is_fenced() => Fault::NotRun,
-            libc::EIO => {
-                tracing::error!(%error, node = self.node, "a forwarded call failed");
-                error.into()
-            }
-            _ => error.into(),
         })
+        .await
     }
 
     /// Lets the running changes finish. New ones do not run while the guard exists.
@@ -108,17 +159,39 @@ impl Session {
     pub(super) async fn drain(self: Arc<Self>) -> Result<()> {
         let _paused = self.pause().await;
         if self.is_writable && !self.has_ended() {
-            self.executor.sync_all().await?;
+            self.sequencer.sync_all().await?;
             self.is_drained.store(!self.has_ended(), Ordering::Release);
         }
         self.ended.cancel();
         Ok(())
     }
 
+    /// Ends the session, and returns once no call of it can have a further effect.
+    pub(super) fn end(&self) {
+        self.ended.cancel();
+        drop(self.steps.write());
+    }
+
+    /// Returns its client if the session has ended, and no next one is to be expected. During a
+    /// handover, no client can reconnect.
+    pub(super) fn abandoned_client(&self, is_handing_over: bool) -> Option<ClientId> {
+        let client = self.client().filter(|_| self.has_ended() && self.term.is_valid())?;
+        let waited = self.ended_at.get_or_init(Instant::now).elapsed();
+        let is_late = waited > self.term.leadership.patience && !is_handing_over;
+
+        let is_latest = self.term.roster.lock().is_latest(client, self.number);
+        (is_latest && (is_late || !(self.has_lease)())).then_some(client)
+    }
+
     /// Frees what has expired. Returns true once the session has ended and holds nothing.
     pub(super) fn sweep(&self) -> bool {
-        self.executor.expire_references();
-        self.has_ended()
-            && self.steps.try_write().inspect(|_| self.executor.release_all()).is_some()
+        let executor = &self.sequencer.executor;
+        executor.expire_references();
+
+        let is_needed = |client| self.term.roster.lock().needs(client, self.number);
+        if !self.has_ended() || (self.term.is_valid() && self.client().is_some_and(is_needed)) {
+            return false;
+        }
+        self.steps.try_write().inspect(|_| executor.release_all()).is_some()
     }
 }

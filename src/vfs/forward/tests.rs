@@ -1,6 +1,7 @@
 //! The leader's defences against a node that misbehaves.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
@@ -11,8 +12,9 @@ use super::executor::MAX_HANDLES;
 use super::frame::{ToLeader, encode};
 use super::host::Host;
 use super::lock_table::{Lock, LockMode};
+use super::resume::term::Leadership;
 use super::serve::serve;
-use super::session::Session;
+use super::session::{Applicant, Session};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::handle::{HandleId, OpenOptions};
@@ -21,15 +23,21 @@ use crate::vfs::tests::support::volume::{Storage, TestVolume, wait_until};
 fn leader() -> (TestVolume, Host) {
     let volume = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
     let host = Host::new(&ActiveVfs::new(Arc::clone(volume.vfs()), false));
+    let is_valid = Arc::new(|| true);
+    let patience = Duration::from_secs(10);
+    host.lead(Leadership { epoch: 1, is_valid, is_known_to_resume: true, patience }).unwrap();
+    host.sweep(&|_| true);
     (volume, host)
 }
 
 fn admit(host: &Host, node: &str) -> Arc<Session> {
-    host.admit(node, true, Box::new(|| true)).unwrap()
+    let node = node.to_owned();
+    let has_lease = Arc::new(|| true);
+    host.admit(Applicant { node, has_lease, has_store: false, resumes: false }).unwrap()
 }
 
 fn fault_of(session: &Session, call: Call) -> Option<Fault> {
-    session.call(call).now_or_never().unwrap().err()
+    session.call(call.into()).now_or_never().unwrap().err()
 }
 
 fn lock(ino: u64, ticket: Option<u64>) -> Call {
@@ -67,7 +75,7 @@ fn malformed_frame_ends_only_its_own_session() {
         // The heartbeats keep the connection from timing out.
         wait_until(|| sender.send(Ok(Bytes::from_static(&[0; 4]))).is_err());
         wait_until(|| {
-            host.sweep();
+            host.sweep(&|_| true);
             fault_of(&good, lock(3, None)).is_none()
         });
         assert_eq!(fault_of(&bad, lock(4, None)), Some(Fault::NotRun));

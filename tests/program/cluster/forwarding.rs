@@ -30,7 +30,7 @@ pub fn three<'w>(site: &Site<'w>) -> [Mount<'w>; 3] {
     mounts
 }
 
-fn open(mount: &Mount<'_>, name: &str) -> File {
+pub fn open(mount: &Mount<'_>, name: &str) -> File {
     File::options()
         .read(true)
         .write(true)
@@ -198,7 +198,7 @@ fn locks_exclude_other_nodes_and_end_with_the_lease() {
 }
 
 #[test]
-fn dirty_files_outlast_a_handover_but_not_a_failover() {
+fn dirty_files_outlast_a_change_of_leader_but_not_their_nodes_lease() {
     let world = World::mountable();
     let site = Site::start(&world);
     let [a, b, c] = three(&site);
@@ -214,10 +214,19 @@ fn dirty_files_outlast_a_handover_but_not_a_failover() {
 
     site.depose_for("c");
     site.await_states("c", &["follower", "follower", "leader"]);
-    clean.write_all(b"3").unwrap();
-    assert_errno(dirty.write_all(b"3"), libc::EIO);
-    assert_errno(dirty.sync_all(), libc::EIO);
+    clean.write_all(b"3").and_then(|()| clean.sync_all()).unwrap();
+    dirty.write_all(b"3").and_then(|()| dirty.sync_all()).unwrap();
+    assert_eq!(fs::read_to_string(b.path("two")).unwrap(), "123");
     drop(dirty);
+
+    let mut orphaned = open(&b, "three");
+    orphaned.write_all(b"1").and_then(|()| orphaned.lock()).unwrap();
+    site.revoke("b");
+    open(&c, "three").lock().unwrap();
+    assert_errno(orphaned.write_all(b"2"), libc::EIO);
+    assert_errno(orphaned.sync_all(), libc::EIO);
+    drop(orphaned);
+
     site.await_stores("c", &["in_sync"; 3]);
     c.umount().ok();
     clean.write_all(b"4").unwrap();

@@ -16,6 +16,7 @@ mod machines;
 mod network;
 mod nodes;
 mod protection;
+mod resume;
 mod security;
 mod site;
 mod voters;

@@ -51,6 +51,14 @@ fn transact(dir: &Path, number: u64) -> Result<u64> {
     Ok(number)
 }
 
+/// Returns whether another program has won a `mkdir`, or has the database locked.
+fn is_lost_race(error: &anyhow::Error) -> bool {
+    let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    let code = error.downcast_ref::<rusqlite::Error>().and_then(rusqlite::Error::sqlite_error_code);
+    kind == Some(std::io::ErrorKind::AlreadyExists)
+        || code == Some(rusqlite::ErrorCode::DatabaseBusy)
+}
+
 fn check(dir: &Path, done: &[Vec<u64>; 4]) {
     let distinct = |values: &Vec<u64>| {
         let set: BTreeSet<u64> = values.iter().copied().collect();
@@ -104,6 +112,9 @@ fn shared_files_stay_right_through_failovers() {
         .unwrap();
     let done = &Mutex::new(<[Vec<u64>; 4]>::default());
     let numbers = &AtomicU64::default();
+    // Odd while the node is down, so that a change shows whether it has met its own node's death.
+    let lives = &[0, 0, 0].map(AtomicU64::new);
+    let failures = &Mutex::new(Vec::new());
     let stop = &Shutdown::default();
     let counts = || done.lock().unwrap().each_ref().map(Vec::len);
     let await_progress = || {
@@ -114,13 +125,21 @@ fn shared_files_stay_right_through_failovers() {
     };
     std::thread::scope(|scope| {
         let _stop = Stop(stop);
-        for dir in &dirs {
+        for (dir, life) in dirs.iter().zip(lives) {
             for (index, program) in
                 [count as Program, append, race, transact].into_iter().enumerate()
             {
                 scope.spawn(move || {
                     while !stop.wait(Duration::from_millis(150)) {
+                        let began = life.load(Ordering::SeqCst);
                         let result = program(dir, numbers.fetch_add(1, Ordering::Relaxed));
+                        let has_survived = began % 2 == 0 && life.load(Ordering::SeqCst) == began;
+                        if let Err(error) = &result
+                            && has_survived
+                            && !is_lost_race(error)
+                        {
+                            failures.lock().unwrap().push(format!("{}: {error}", dir.display()));
+                        }
                         done.lock().unwrap()[index].extend(result.ok());
                     }
                 });
@@ -137,12 +156,16 @@ fn shared_files_stay_right_through_failovers() {
             let killed = mounts[leader].take_if(|_| round % 3 != 1);
             // A child process would wait for a leader as it closes the programs' files, so none starts.
             if let Some(mount) = &killed {
+                lives[leader].fetch_add(1, Ordering::SeqCst);
                 rustix::process::kill_process(mount.pid(), rustix::process::Signal::KILL).unwrap();
             }
             site.depose_for(NAMES[next]);
             await_progress();
             killed.into_iter().for_each(Mount::kill_leftovers);
-            mounts[leader].get_or_insert_with(|| mount(&site, NAMES[leader]));
+            if mounts[leader].is_none() {
+                mounts[leader] = Some(mount(&site, NAMES[leader]));
+                lives[leader].fetch_add(1, Ordering::SeqCst);
+            }
             site.await_states(
                 NAMES[next],
                 &[0, 1, 2].map(|node| if node == next { "leader" } else { "follower" }),
@@ -151,6 +174,7 @@ fn shared_files_stay_right_through_failovers() {
         }
         await_progress();
     });
+    assert_eq!(*failures.lock().unwrap(), [""; 0]);
     dirs.iter().for_each(|dir| check(dir, &done.lock().unwrap()));
     assert_eq!(
         site.cairn("a", &["--json", "conflict", "ls"]).ok().json()["conflicts"],

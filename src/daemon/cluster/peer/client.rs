@@ -23,7 +23,7 @@ use crate::daemon::cluster::directory::Member;
 use crate::protocol::request::decode;
 use crate::types::Cid;
 use crate::types::error::{Error, Result, busy, usage};
-use crate::vfs::forward::{Connection, PROTOCOL_VERSION};
+use crate::vfs::forward::{Connection, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,10 +145,10 @@ impl Peer {
     /// Opens a connection of its own for a mount's calls, on the current runtime.
     pub async fn connect_mount(&self, authorization: &HeaderValue) -> Result<Arc<Connection>> {
         let client = Self::new(&self.id, &self.member, authorization)?.client;
-        let (connection, calls) = Connection::new();
-        let request = client
-            .post(self.url(&format!("{MOUNT_PATH}{PROTOCOL_VERSION}")))
-            .body(Body::wrap(calls));
+        let (connection, calls) = Connection::new(self.member.resumes);
+        let version = if self.member.resumes { PROTOCOL_VERSION } else { OLDEST_PROTOCOL_VERSION };
+        let request =
+            client.post(self.url(&format!("{MOUNT_PATH}{version}"))).body(Body::wrap(calls));
         let handshake = async {
             let response = request
                 .send()

@@ -34,7 +34,7 @@ use crate::protocol::request::{Message, encode};
 use crate::replication::voting::await_backlog;
 use crate::types::Ino;
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::vfs::forward::{PROTOCOL_VERSION, serve};
+use crate::vfs::forward::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, serve};
 use crate::volume::record_event;
 use crate::volume::settings::credentials::open_backends;
 
@@ -261,18 +261,15 @@ async fn mount(
     body: Body,
 ) -> Response {
     let admit = move |elector: &Elector| {
-        if version != PROTOCOL_VERSION {
+        if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version) {
             return Err(usage("the leader runs another version of cairn, with another protocol"));
         }
         let mount = elector
             .mount
             .upgrade()
             .ok_or_else(|| usage("the leader has no mount with writes=forward"))?;
-        mount.admit(
-            &bearer_token(&headers)
-                .and_then(|token| elector.node.member_with(token))
-                .unwrap_or_default(),
-        )
+        let member = bearer_token(&headers).and_then(|token| elector.node.member_with(token));
+        mount.admit(&member.unwrap_or_default(), version == PROTOCOL_VERSION)
     };
     match server.blocking(admit).await {
         Ok(session) => Body::new(serve(session, chunks_of(body))).into_response(),

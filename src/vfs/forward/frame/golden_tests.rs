@@ -2,7 +2,7 @@
 //!
 //! `forwarding-VERSION.tsv` has the name of each frame and its bytes in hexadecimal. Postcard encodes
 //! positions and no names, so fields of one type have different values here. A changed encoding
-//! needs a new `PROTOCOL_VERSION` and a new file.
+//! needs a new `PROTOCOL_VERSION` and a new file, with the frames that this version adds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,12 +10,15 @@ use std::time::Duration;
 use cid::multibase::Base;
 use serde_json::json;
 
-use super::{FromLeader, Message, PROTOCOL_VERSION, ToLeader, decoder_of, encode};
-use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
+use super::{FromLeader, Message, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, ToLeader, decoder_of, encode};
+use crate::metadata::{ClientId, InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::types::cid::of_raw;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::caller::Caller;
-use crate::vfs::forward::call::{Answer, Call, Data, Edit, Fault, OpenTarget, Query};
+use crate::vfs::forward::call::{
+    Answer, Attempt, Call, CallNumber, Continuity, Creation, Data, Edit, Fault, OpenTarget, Query,
+    Reclaim,
+};
 use crate::vfs::forward::lock_table::{Lock, LockMode};
 use crate::vfs::interface::{CacheTimes, Entry, Position, WriteMode};
 use crate::vfs::{DirEntry, HandleId, OpenOptions, SetAttr, StatFs};
@@ -232,6 +235,33 @@ fn add_answers(frames: &mut Frames) {
     frames.fault("unknown", Fault::Unknown);
 }
 
+fn add_resumption(frames: &mut Frames) {
+    let replay = Attempt::Replay { min_size: 7 };
+    for (name, attempt) in [("first", Attempt::First), ("repeat", Attempt::Repeat), ("replay", replay)] {
+        let number = CallNumber { slot: 5, serial: 6, attempt };
+        let mode = WriteMode { is_mapped: true, revokes_privileges: false, appends: Some(true) };
+        let call = Box::new(Call::Write { at: AT, data: Data::copy_of(b"data"), mode });
+        frames.add(&format!("numbered {name}"), ToLeader::Numbered(CALL_ID, number, call));
+    }
+
+    let client = ClientId(8);
+    let options = OpenOptions { write: true, ..OpenOptions::default() };
+    let creation = Creation { serial: 6, parent: OTHER_INO, name: Some(name()), node: node() };
+    let file = Reclaim::File { id: HANDLE, ino: INO, options, creation: Some(Box::new(creation)) };
+    frames.call("reclaim begin", Call::Reclaim(Reclaim::Begin(Some(client))));
+    frames.call("reclaim file", Call::Reclaim(file));
+    frames.call("reclaim locks", Call::Reclaim(Reclaim::Locks(vec![lock(LockMode::Shared)])));
+    frames.call("reclaim end", Call::Reclaim(Reclaim::End));
+
+    for continuity in [Continuity::Lost, Continuity::SameTerm, Continuity::NewTerm] {
+        frames.answer(&format!("resumed {continuity:?}"), Answer::Resumed { client, continuity });
+    }
+    frames.answer("refused", Answer::Refused(vec![lock(LockMode::Shared)]));
+    frames.answer("created", Answer::Created(Box::new(entry())));
+    frames.answer("written", Answer::Written { size_before: 7, appends: true });
+    frames.answer("not applied", Answer::NotApplied);
+}
+
 #[test]
 fn frames_match_the_golden_file() {
     let mut frames = Frames::default();
@@ -239,14 +269,17 @@ fn frames_match_the_golden_file() {
     add_edits(&mut frames);
     add_file_calls(&mut frames);
     add_answers(&mut frames);
+    add_resumption(&mut frames);
     frames.add("cancel", ToLeader::Cancel(CALL_ID));
     frames.add("drained", FromLeader::Drained);
 
     let repository = env!("CARGO_MANIFEST_DIR");
-    let path = format!("{repository}/tests/fixtures/golden/forwarding-{PROTOCOL_VERSION}.tsv");
-    for line in std::fs::read_to_string(path).unwrap().lines() {
-        let (name, bytes) = line.split_once('\t').unwrap();
-        assert_eq!(frames.0.remove(name).as_deref(), Some(bytes), "{name}");
+    for version in OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION {
+        let path = format!("{repository}/tests/fixtures/golden/forwarding-{version}.tsv");
+        for line in std::fs::read_to_string(path).unwrap().lines() {
+            let (name, bytes) = line.split_once('\t').unwrap();
+            assert_eq!(frames.0.remove(name).as_deref(), Some(bytes), "{name}");
+        }
     }
     assert!(frames.0.is_empty(), "the golden file lacks {:#?}", frames.0);
 }

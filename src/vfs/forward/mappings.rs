@@ -1,0 +1,47 @@
+//! Keeps the memory mappings of a node's programs current.
+//!
+//! The kernel revalidates a file's pages for a read, but not for a mapping. This node's own copy of
+//! the tree shows when an open file has changed, without a request to the leader.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::client::Client;
+use crate::types::{Ino, Timestamp};
+use crate::vfs::active::SHARED_TTL;
+
+#[derive(Default)]
+pub(super) struct Mappings {
+    checked: Option<Instant>,
+    /// The version and the ctime of each open file at that time.
+    seen: HashMap<Ino, (u64, Timestamp)>,
+}
+
+impl Mappings {
+    /// Has the kernel drop its pages of the open files that have changed, if a check is due.
+    pub fn refresh(&mut self, client: &Client) {
+        if self.checked.is_some_and(|at| at.elapsed() < SHARED_TTL) {
+            return;
+        }
+        self.checked = Some(Instant::now());
+
+        let vfs = Arc::clone(&client.own.get());
+        let before = std::mem::take(&mut self.seen);
+        for ino in client.files.logs.open_files() {
+            // A new file may not have reached this node's tree yet.
+            let Ok(record) = vfs.attributes(ino) else { continue };
+            let stamp = (record.version, record.ctime);
+            self.seen.insert(ino, stamp);
+
+            let has_changed = match before.get(&ino) {
+                Some(earlier) => *earlier != stamp,
+                None => client.pages.has_changed_since_open(ino, &record),
+            };
+            if has_changed {
+                client.pages.invalidate(ino);
+                vfs.base.kernel.invalidate_data(ino);
+            }
+        }
+    }
+}

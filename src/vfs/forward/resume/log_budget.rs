@@ -1,0 +1,61 @@
+//! Bounds the memory of a client's logs, by syncing the file that has the largest.
+
+use std::sync::Arc;
+
+use crate::vfs::forward::client::Client;
+use crate::vfs::forward::task::off_runtime;
+
+/// Smaller logs would make a sync for every few writes.
+const MIN_BYTES: u64 = 8 << 20;
+
+pub(in crate::vfs::forward) struct LogBudget {
+    client: Arc<Client>,
+    limit_bytes: u64,
+    /// Held by the one sync that runs for the budget.
+    syncing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl LogBudget {
+    pub fn new(client: &Arc<Client>, limit_bytes: u64) -> Arc<Self> {
+        Arc::new(Self {
+            client: Arc::clone(client),
+            limit_bytes: limit_bytes.max(MIN_BYTES),
+            syncing: Arc::default(),
+        })
+    }
+
+    /// Returns once the logs have room for another change. At half of the limit, a sync begins beside
+    /// the writes. It runs by itself, so that a signal to the writer does not end it.
+    pub async fn make_room(self: &Arc<Self>) {
+        let logs = &self.client.files.logs;
+        while logs.bytes() > self.limit_bytes / 2 {
+            if let Ok(syncing) = Arc::clone(&self.syncing).try_lock_owned() {
+                let budget = Arc::clone(self);
+                let sync = async move {
+                    budget.sync_largest().await;
+                    drop(syncing);
+                };
+                self.client.bridge.spawn(off_runtime(self.client.bridge.clone(), sync));
+            }
+
+            if logs.bytes() < self.limit_bytes {
+                return;
+            }
+            drop(self.syncing.lock().await);
+        }
+    }
+
+    async fn sync_largest(&self) {
+        let files = &self.client.files;
+        let Some(log) = files.logs.largest() else { return };
+        let Some(id) = files.any_of(log.ino).map(|file| file.id) else { return log.give_up() };
+
+        // As on one machine, writes go on while the backends fail, and the close reports that.
+        if let Err(error) = self.client.sync(id, true).await
+            && files.get(id).is_ok()
+        {
+            tracing::warn!(%error, ino = %log.ino, "cannot sync an open file, whose writes would not outlast a failover");
+            log.give_up();
+        }
+    }
+}

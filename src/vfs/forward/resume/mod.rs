@@ -1,0 +1,23 @@
+//! Resumes a mount's calls on the next leader, as NFS 4.1 does (decision 0056).
+//!
+//! A mount is a *client* of the leader. It numbers its changes, and keeps those that are not durable
+//! in its `write_log`. When it has a new link, it must `reconnect`: it reclaims its files and locks,
+//! and replays its log. A new leader's `term` begins with a grace period for that, which its `roster`
+//! ends.
+//!
+//! On the leader, the `sequencer` decides by the `rules` what becomes of each change. A file has at
+//! most one client with unsynced changes, its *writer* (`shared_files`, `durability`). So each file
+//! has one log, and the order of that log is the order in which the old leader applied it.
+
+pub(super) mod durability;
+pub(super) mod log_budget;
+#[cfg(test)]
+mod model;
+pub(super) mod reconnect;
+pub(super) mod roster;
+pub(super) mod rules;
+pub(super) mod sequencer;
+pub(super) mod shared_files;
+pub(super) mod slots;
+pub(super) mod term;
+pub(super) mod write_log;

@@ -1,0 +1,412 @@
+//! A seeded model of two clients that share a file, a lock and a counter through failovers.
+//!
+//! It uses the real rules, logs, roster and lock table. The leader's storage is modelled: a successor
+//! gets any rows since the last publication, with any data since the last sync that is no newer.
+//! Each [`Mutant`] removes one safeguard, which the model must notice.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::roster::Roster;
+use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
+use super::shared_files::Tenure;
+use super::write_log::{WriteLog, WriteLogs};
+use crate::metadata::{ClientId, Intent, WriteMark};
+use crate::types::Ino;
+use crate::vfs::forward::call::{Answer, Attempt, Call, CallNumber, Data, Edit, Fault};
+use crate::vfs::forward::lock_table::{Lock, LockMode, LockTable};
+use crate::vfs::handle::HandleId;
+use crate::vfs::interface::{Position, WriteMode};
+use crate::vfs::ops::attr::SetAttr;
+
+const INO: Ino = Ino(2);
+const NODES: [&str; 2] = ["b", "c"];
+const LOCK: Lock = Lock {
+    ino: INO,
+    owner: 1,
+    is_flock: true,
+    mode: LockMode::Exclusive,
+    first: 0,
+    last: Lock::END,
+    pid: 1,
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mutant {
+    NoReceipts,
+    NoIntents,
+    NoMarks,
+    UnpublishedMarks,
+    NoGracePeriod,
+}
+
+#[derive(Clone, Default)]
+struct Rows {
+    marks: [WriteMark; 2],
+    receipts: [u64; 2],
+    counter: u64,
+    /// The version of the file when the rows were like this.
+    version: usize,
+}
+
+struct Node {
+    log: Arc<WriteLog>,
+    serial: u64,
+    /// An increment of the counter that has no answer.
+    increment: Option<u64>,
+    has_lock: bool,
+}
+
+impl Node {
+    fn waits(&self) -> bool {
+        self.increment.is_some() || self.log.unanswered().is_some()
+    }
+}
+
+struct Model {
+    mutant: Option<Mutant>,
+    random: fastrand::Rng,
+    nodes: [Node; 2],
+    /// The file since its last sync. The last is the present one.
+    versions: Vec<Vec<u8>>,
+    synced_version: usize,
+    rows: Rows,
+    /// The rows that a successor may get.
+    records: Vec<Rows>,
+    tenure: Option<Tenure>,
+    locks: LockTable,
+    /// The changes in the order in which programs may have seen them, each with its node and number.
+    history: Vec<(usize, u64, Call)>,
+    increments: u64,
+}
+
+fn appends(call: &Call) -> bool {
+    matches!(call, Call::Write { mode, .. } if mode.appends == Some(true))
+}
+
+fn apply(file: &mut Vec<u8>, call: &Call, offset: Option<u64>) {
+    match call {
+        Call::Write { at, data, .. } => {
+            let own = if appends(call) { file.len() as u64 } else { at.offset };
+            let start = offset.unwrap_or(own) as usize;
+            let end = start + data.0.len();
+            file.resize(file.len().max(end), 0);
+            file[start..end].copy_from_slice(&data.0);
+        }
+        Call::Edit { edit: Edit::SetAttributes(set), .. } => {
+            file.resize(set.size.unwrap() as usize, 0);
+        }
+        _ => unreachable!(),
+    }
+}
+
+impl Model {
+    fn new(seed: u64, mutant: Option<Mutant>) -> Self {
+        let node = |_| Node {
+            log: WriteLogs::default().open(INO),
+            serial: 0,
+            increment: None,
+            has_lock: false,
+        };
+        Self {
+            mutant,
+            random: fastrand::Rng::with_seed(seed),
+            nodes: NODES.map(node),
+            versions: vec![Vec::new()],
+            synced_version: 0,
+            rows: Rows::default(),
+            records: vec![Rows::default()],
+            tenure: None,
+            locks: LockTable::default(),
+            history: Vec::new(),
+            increments: 0,
+        }
+    }
+
+    fn is(&self, mutant: Mutant) -> bool {
+        self.mutant == Some(mutant)
+    }
+
+    fn file(&self) -> &Vec<u8> {
+        self.versions.last().unwrap()
+    }
+
+    /// Notes a state that a journal record may capture.
+    fn record(&mut self) {
+        self.rows.version = self.versions.len() - 1;
+        self.records.push(self.rows.clone());
+    }
+
+    fn publish(&mut self) {
+        self.records.clear();
+        self.record();
+    }
+
+    fn sync(&mut self) {
+        self.synced_version = self.versions.len() - 1;
+        self.tenure.iter_mut().for_each(|tenure| tenure.is_synced = true);
+        self.publish();
+    }
+
+    fn change_file(&mut self, call: &Call, offset: Option<u64>) {
+        let mut file = self.file().clone();
+        apply(&mut file, call, offset);
+        self.versions.push(file);
+        self.record();
+    }
+
+    fn take_over(&mut self, node: Option<usize>) {
+        let Some(tenure) = self.tenure.filter(|one| Some(one.client.0 as usize) != node) else {
+            return;
+        };
+        self.sync();
+        self.tenure = None;
+
+        if !self.is(Mutant::NoMarks) {
+            let mark = &mut self.rows.marks[tenure.client.0 as usize];
+            *mark = WriteMark { durable_through: mark.durable_through.max(tenure.serial), intent: None };
+        }
+        if self.is(Mutant::UnpublishedMarks) { self.record() } else { self.publish() }
+    }
+
+    /// The leader's side of a logged change. It is cut off before the change unless it `finishes`.
+    fn serve(
+        &mut self,
+        node: usize,
+        call: &Call,
+        number: CallNumber,
+        finishes: bool,
+    ) -> Result<Answer, String> {
+        if number.attempt == Attempt::First {
+            self.take_over(Some(node));
+        }
+        let client = ClientId(node as u64);
+        let is_replay = matches!(number.attempt, Attempt::Replay { .. });
+        let appends = appends(call) && !is_replay;
+        let size = self.file().len() as u64;
+        let writer = match self.tenure {
+            Some(tenure) if tenure.client == client => Writer::Caller,
+            Some(_) => Writer::Other,
+            None => Writer::None,
+        };
+
+        let facts = Facts { mark: self.rows.marks[node], writer, size, appends };
+        let offset = match (judge(number, facts), call) {
+            (Verdict::Apply, Call::Write { at, .. }) if is_replay => Some(at.offset),
+            (Verdict::Apply, _) => None,
+            (Verdict::Rewrite { offset }, _) => Some(offset),
+            (Verdict::Skip, _) => return Ok(Answer::Written { size_before: 0, appends: false }),
+            (Verdict::NotApplied, _) => return Ok(Answer::NotApplied),
+            (Verdict::Gap, _) => return Err("a replay has failed".to_owned()),
+        };
+        let size_before = offset.filter(|_| !is_replay).unwrap_or(size);
+
+        let is_unsynced = self.tenure.is_some_and(|tenure| !tenure.is_synced);
+        let serial = self.tenure.map_or(0, |tenure| tenure.serial);
+        self.tenure = Some(Tenure { client, serial, is_synced: false });
+        if !is_replay && needs_intent(appends, is_unsynced) && !self.is(Mutant::NoIntents) {
+            self.rows.marks[node].intent = Some(Intent { serial: number.serial, size: size_before });
+            self.record();
+        }
+
+        if finishes {
+            self.change_file(call, offset);
+            self.tenure = Some(Tenure { client, serial: number.serial, is_synced: false });
+            if !self.history.iter().any(|one| (one.0, one.1) == (node, number.serial)) {
+                self.history.push((node, number.serial, call.clone()));
+            }
+        }
+        Ok(Answer::Written { size_before, appends })
+    }
+
+    fn random_change(&mut self) -> Call {
+        let offset = self.random.u64(..12);
+        if self.random.u8(..6) == 0 {
+            let set = SetAttr { size: Some(offset), ..SetAttr::default() };
+            return Call::Edit { ino: INO, edit: Edit::SetAttributes(set), writer: Some(HandleId(1)) };
+        }
+
+        let data = vec![self.random.u8(1..); self.random.usize(1..4)];
+        let appends = Some(self.random.bool());
+        Call::Write {
+            at: Position { ino: INO, handle: HandleId(1), offset },
+            data: Data::copy_of(&data),
+            mode: WriteMode { is_mapped: false, revokes_privileges: false, appends },
+        }
+    }
+
+    fn write(&mut self, node: usize) -> Result<(), String> {
+        let call = self.random_change();
+        self.nodes[node].serial += 1;
+        let serial = self.nodes[node].serial;
+        let log = Arc::clone(&self.nodes[node].log);
+        log.begin(serial, &call);
+
+        let is_answered = self.random.u8(..5) > 0;
+        let finishes = is_answered || self.random.bool();
+        let number = CallNumber { slot: 0, serial, attempt: Attempt::First };
+        let answer = self.serve(node, &call, number, finishes)?;
+        if is_answered {
+            log.resolve(serial, &call, Ok(answer));
+            log.abandon_pending();
+        }
+        Ok(())
+    }
+
+    /// A change that is not idempotent, and shares a transaction with its receipt.
+    fn increment(&mut self, node: usize, serial: u64) {
+        if self.rows.receipts[node] != serial || self.is(Mutant::NoReceipts) {
+            self.rows.counter += 1;
+            self.rows.receipts[node] = serial;
+            self.record();
+        }
+    }
+
+    fn try_lock(&mut self, node: usize) -> Result<(), String> {
+        self.nodes[node].has_lock |= self.locks.set(node as u64, LOCK, None).is_ok();
+        if self.nodes.iter().all(|node| node.has_lock) {
+            return Err("two programs hold the lock".to_owned());
+        }
+        Ok(())
+    }
+
+    fn resume(&mut self, node: usize) -> Result<(), String> {
+        let log = Arc::clone(&self.nodes[node].log);
+        for (change, min_size) in log.to_replay() {
+            let attempt = Attempt::Replay { min_size };
+            let number = CallNumber { slot: 0, serial: change.serial, attempt };
+            self.serve(node, &change.call, number, true)?;
+        }
+
+        if let Some((serial, call)) = log.unanswered() {
+            let number = CallNumber { slot: 0, serial, attempt: Attempt::Repeat };
+            match self.serve(node, &call, number, true)? {
+                Answer::NotApplied => {
+                    // The program sends it again, so the file must not have it.
+                    self.history.retain(|one| (one.0, one.1) != (node, serial));
+                    log.resolve(serial, &call, Err(Fault::NotRun));
+                }
+                answer => log.resolve(serial, &call, Ok(answer)),
+            }
+            log.abandon_pending();
+        }
+
+        let held = if self.nodes[node].has_lock { vec![LOCK] } else { Vec::new() };
+        if !self.locks.reclaim(node as u64, held).is_empty() {
+            return Err("a lock was lost".to_owned());
+        }
+        Ok(())
+    }
+
+    fn fail_over(&mut self) -> Result<(), String> {
+        self.rows = self.records[self.random.usize(..self.records.len())].clone();
+        let version = self.random.usize(self.synced_version..=self.rows.version);
+        self.versions = vec![self.versions[version].clone()];
+        self.synced_version = 0;
+        self.publish();
+        self.tenure = None;
+        self.locks = LockTable::default();
+
+        let now = Instant::now();
+        let mut roster = Roster::default();
+        for (node, name) in NODES.iter().enumerate() {
+            roster.expect(ClientId(node as u64), name, now);
+        }
+        let first = self.random.usize(..2);
+        for node in [first, 1 - first] {
+            let client = ClientId(node as u64);
+            roster.connect(Some(client), ClientId(9), NODES[node], client.0, now);
+            self.resume(node)?;
+            roster.end_reclaim(client, client.0);
+
+            if (roster.is_complete() || self.is(Mutant::NoGracePeriod)) && self.random.bool() {
+                self.try_lock(node)?;
+            }
+        }
+
+        for node in 0..2 {
+            if let Some(serial) = self.nodes[node].increment.take() {
+                self.increment(node, serial);
+                self.publish();
+            }
+        }
+        self.check()
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.rows.counter != self.increments {
+            return Err("a call was applied twice".to_owned());
+        }
+        let mut expected = Vec::new();
+        for (_, _, call) in &self.history {
+            apply(&mut expected, call, None);
+        }
+        if *self.file() != expected {
+            return Err(format!("the file is {:?} instead of {expected:?}", self.file()));
+        }
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let node = self.random.usize(..2);
+        match self.random.u8(..14) {
+            0 | 1 => return self.fail_over(),
+            2 | 3 => {
+                let log = Arc::clone(&self.nodes[node].log);
+                let through = log.last_serial();
+                self.sync();
+                if self.random.bool() {
+                    log.note_durable(through);
+                }
+            }
+            // A program on the leader, which does not survive it.
+            4 => {
+                let call = self.random_change();
+                self.take_over(None);
+                self.change_file(&call, None);
+                self.sync();
+                self.history.push((NODES.len(), 0, call));
+            }
+            _ if self.nodes[node].waits() => {}
+            5 => {
+                self.increments += 1;
+                self.nodes[node].increment = Some(self.increments);
+                self.increment(node, self.increments);
+            }
+            6 if self.nodes[node].has_lock => {
+                self.nodes[node].has_lock = false;
+                self.locks.remove_session(node as u64);
+            }
+            6 => return self.try_lock(node),
+            _ => return self.write(node),
+        }
+        Ok(())
+    }
+}
+
+fn first_violation(seeds: u64, mutant: Option<Mutant>) -> Option<String> {
+    (0..seeds).find_map(|seed| {
+        let mut model = Model::new(seed, mutant);
+        let result = (0..60).try_for_each(|_| model.step()).and_then(|()| model.fail_over());
+        result.err().map(|violation| format!("seed {seed}: {violation}"))
+    })
+}
+
+#[test]
+fn each_call_takes_effect_once_and_in_order() {
+    assert_eq!(first_violation(5000, None), None);
+}
+
+#[test]
+fn model_notices_each_missing_safeguard() {
+    for (mutant, violations) in [
+        (Mutant::NoReceipts, &["applied twice"][..]),
+        (Mutant::NoIntents, &["the file is"]),
+        (Mutant::NoMarks, &["the file is", "a replay has failed"]),
+        (Mutant::UnpublishedMarks, &["the file is", "a replay has failed"]),
+        (Mutant::NoGracePeriod, &["hold the lock"]),
+    ] {
+        let found = first_violation(5000, Some(mutant)).unwrap_or_default();
+        assert!(violations.iter().any(|text| found.contains(text)), "{mutant:?}: {found}");
+    }
+}

@@ -1,0 +1,178 @@
+//! Moves a client to a new link: it reclaims its files and locks there, and replays its logs.
+//!
+//! No call runs meanwhile. If the link ends first, the next reconnection starts again from the same
+//! state, because each step may be repeated.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rustix::io::Errno;
+
+use super::write_log::WriteLog;
+use crate::types::Ino;
+use crate::vfs::forward::call::{
+    Answer, Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Request, extract,
+};
+use crate::vfs::forward::client::Client;
+use crate::vfs::forward::files::OpenFile;
+use crate::vfs::forward::link::Link;
+use crate::vfs::handle::OpenOptions;
+
+/// How many files are reclaimed at a time.
+const PARALLEL_FILES: usize = 32;
+
+/// Makes `link` the one that calls go to. If that fails, it ends the link.
+pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Link>) {
+    let paused = client.attempts.write().await;
+    if link.ended().is_cancelled() {
+        return;
+    }
+
+    let reconnection = Reconnection { client: &client, link: &link };
+    if let Err(fault) = Box::pin(reconnection.run()).await {
+        tracing::debug!(?fault, "the new link has ended before the mount could use it");
+        link.ended().cancel();
+        return;
+    }
+    *client.link.write() = Arc::clone(&link);
+    client.invalidate_all();
+    drop(paused);
+
+    client.reopen_all().await;
+}
+
+#[derive(Clone, Copy)]
+struct Reconnection<'r> {
+    client: &'r Client,
+    link: &'r Arc<Link>,
+}
+
+impl Reconnection<'_> {
+    async fn run(self) -> Outcome<()> {
+        let client = self.client;
+        if client.link.read().is_drained() {
+            client.files.all().iter().for_each(|file| file.log.clear());
+        }
+        if !self.link.resumes() {
+            self.lose_everything();
+            *client.id.lock() = None;
+            return Ok(());
+        }
+
+        let named = *client.id.lock();
+        let answer = self.reclaim(Reclaim::Begin(named)).await?;
+        let (id, continuity) = Ok(answer)
+            .and_then(extract!(Answer::Resumed { client, continuity } => (client, continuity)))?;
+        if continuity == Continuity::Lost {
+            self.lose_everything();
+            *client.id.lock() = Some(id);
+            return Ok(());
+        }
+
+        let mut files: BTreeMap<Ino, Vec<Arc<OpenFile>>> = BTreeMap::new();
+        for file in client.files.all() {
+            files.entry(file.ino).or_default().push(file);
+        }
+        let resumptions: Vec<_> =
+            files.into_values().map(|handles| self.resume_file(handles, continuity)).collect();
+        stream::iter(resumptions).buffer_unordered(PARALLEL_FILES).try_collect::<()>().await?;
+
+        let answer = self.reclaim(Reclaim::Locks(client.held.to_reclaim())).await?;
+        let refused = Ok(answer).and_then(extract!(Answer::Refused(locks) => locks))?;
+        client.held.lose(&refused);
+        self.reclaim(Reclaim::End).await.map(drop)
+    }
+
+    async fn reclaim(self, step: Reclaim) -> Outcome {
+        self.link.call(Call::Reclaim(step)).await
+    }
+
+    /// The leader knows nothing of this client, so others may have used its files and locks.
+    fn lose_everything(self) {
+        self.client.note_break();
+        self.client.held.lose_all();
+        for file in self.client.files.all() {
+            if !file.log.is_empty() {
+                file.fail_if_dirty();
+            }
+        }
+        for file in self.client.files.all() {
+            fail_unanswered(&file.log);
+            file.log.clear();
+        }
+    }
+
+    /// Fails only if the link has ended. Any other failure is left to the file's handles.
+    async fn resume_file(self, handles: Vec<Arc<OpenFile>>, continuity: Continuity) -> Outcome<()> {
+        let Some(log) = handles.first().map(|file| Arc::clone(&file.log)) else { return Ok(()) };
+        let replays = continuity == Continuity::NewTerm;
+        let resume = async {
+            for file in &handles {
+                self.reopen(file, replays).await?;
+            }
+            if replays {
+                self.replay(&log).await?;
+            }
+            self.repeat(&log).await
+        };
+
+        let Err(fault) = resume.await else { return Ok(()) };
+        let Fault::Failed(errno) = fault else { return Err(fault) };
+        // A file without changes may be one that another node has yet to create again.
+        if !log.is_empty() {
+            tracing::warn!(ino = %log.ino, errno, "an open file has lost its unsynced writes in a failover");
+            handles.iter().for_each(|file| file.fail_if_dirty());
+        }
+        fail_unanswered(&log);
+        log.clear();
+        Ok(())
+    }
+
+    async fn reopen(self, file: &OpenFile, replays: bool) -> Outcome<()> {
+        let binding = self.client.files.new_binding(self.link, &self.client.bridge);
+        let options = OpenOptions { truncate: false, ..file.options };
+        let creation = file.log.creation().filter(|_| replays).map(Box::new);
+
+        self.reclaim(Reclaim::File { id: binding.id, ino: file.ino, options, creation }).await?;
+        file.rebind(binding);
+        Ok(())
+    }
+
+    async fn replay(self, log: &WriteLog) -> Outcome<()> {
+        if !log.can_replay() {
+            return Err(Errno::IO.into());
+        }
+        for (change, min_size) in log.to_replay() {
+            let attempt = Attempt::Replay { min_size };
+            let number = Some(CallNumber { slot: 0, serial: change.serial, attempt });
+            self.link.send(Request { call: change.call, number }).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds out what has become of the change that was in flight, before others can change the file.
+    async fn repeat(self, log: &WriteLog) -> Outcome<()> {
+        let Some((serial, logged)) = log.unanswered() else { return Ok(()) };
+        let mut call = logged.clone();
+        for id in call.handles() {
+            let file = self.client.files.get(*id)?;
+            *id = self.client.files.bind(&file, self.link, &self.client.bridge).await?;
+        }
+
+        let number = Some(CallNumber { slot: 0, serial, attempt: Attempt::Repeat });
+        let outcome = match self.link.send(Request { call, number }).await {
+            Ok(Answer::NotApplied) => Err(Fault::NotRun),
+            Err(fault @ (Fault::NotRun | Fault::Unknown)) => return Err(fault),
+            outcome => outcome,
+        };
+        log.resolve(serial, &logged, outcome);
+        Ok(())
+    }
+}
+
+fn fail_unanswered(log: &WriteLog) {
+    if let Some((serial, call)) = log.unanswered() {
+        log.resolve(serial, &call, Err(Errno::IO.into()));
+    }
+}

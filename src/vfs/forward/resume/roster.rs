@@ -1,0 +1,126 @@
+//! The clients that a leader knows, and those that its grace period waits for.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::metadata::ClientId;
+use crate::vfs::forward::call::Continuity;
+
+/// How long the grace period waits for a node that has no lease. After a stall of etcd, every node
+/// has lost its lease, and one is elected before the others have their new ones.
+const ABSENCE: Duration = Duration::from_secs(2);
+
+struct Client {
+    node: String,
+    /// Its latest session in this term.
+    session: Option<u64>,
+    /// The latest session in which it has reclaimed everything.
+    reclaimed_in: Option<u64>,
+    heard: Instant,
+    /// Its node has connected with another mount.
+    is_replaced: bool,
+}
+
+#[derive(Default)]
+pub(in crate::vfs::forward) struct Roster {
+    clients: BTreeMap<ClientId, Client>,
+}
+
+impl Roster {
+    /// Adds a client of the previous leader.
+    pub fn expect(&mut self, client: ClientId, node: &str, now: Instant) {
+        let node = node.to_owned();
+        let expected =
+            Client { node, session: None, reclaimed_in: None, heard: now, is_replaced: false };
+        self.clients.insert(client, expected);
+    }
+
+    /// Gives `session` to the client that the node has named. If that is unknown, the node becomes
+    /// the client `fresh`, which has nothing to reclaim.
+    pub fn connect(
+        &mut self,
+        named: Option<ClientId>,
+        fresh: ClientId,
+        node: &str,
+        session: u64,
+        now: Instant,
+    ) -> (ClientId, Continuity) {
+        if let Some(id) = named
+            && let Some(client) = self.clients.get_mut(&id)
+            && client.node == node
+            && !client.is_replaced
+        {
+            client.session = Some(session);
+            client.heard = now;
+            let has_reclaimed = client.reclaimed_in.is_some();
+            return (id, if has_reclaimed { Continuity::SameTerm } else { Continuity::NewTerm });
+        }
+
+        self.replace_clients_of(node);
+        let client = Client {
+            node: node.to_owned(),
+            session: Some(session),
+            reclaimed_in: Some(session),
+            heard: now,
+            is_replaced: false,
+        };
+        self.clients.insert(fresh, client);
+        (fresh, Continuity::Lost)
+    }
+
+    /// Notes that the earlier mounts of `node` will not return.
+    pub fn replace_clients_of(&mut self, node: &str) {
+        for client in self.clients.values_mut().filter(|client| client.node == node) {
+            client.is_replaced = true;
+        }
+    }
+
+    /// Notes progress of a reclaim.
+    pub fn hear(&mut self, id: ClientId, now: Instant) {
+        if let Some(client) = self.clients.get_mut(&id) {
+            client.heard = now;
+        }
+    }
+
+    pub fn end_reclaim(&mut self, id: ClientId, session: u64) {
+        if let Some(client) = self.clients.get_mut(&id) {
+            client.reclaimed_in = client.reclaimed_in.max(Some(session));
+        }
+    }
+
+    pub fn contains(&self, id: ClientId) -> bool {
+        self.clients.contains_key(&id)
+    }
+
+    pub fn is_latest(&self, id: ClientId, session: u64) -> bool {
+        self.clients.get(&id).is_some_and(|client| client.session == Some(session))
+    }
+
+    /// Returns whether the client still depends on the handles of `session`, which has ended.
+    pub fn needs(&self, id: ClientId, session: u64) -> bool {
+        self.clients.get(&id).is_some_and(|client| client.reclaimed_in <= Some(session))
+    }
+
+    /// Returns whether no client can reclaim a lock or replay a write any more.
+    pub fn is_complete(&self) -> bool {
+        self.clients.values().all(|client| client.reclaimed_in.is_some())
+    }
+
+    /// Returns the clients that are not worth waiting for.
+    pub fn overdue(
+        &self,
+        now: Instant,
+        patience: Duration,
+        has_lease: &dyn Fn(&str) -> bool,
+    ) -> Vec<ClientId> {
+        let is_overdue = |client: &Client| {
+            let limit = if has_lease(&client.node) { patience } else { ABSENCE };
+            client.is_replaced || (client.reclaimed_in.is_none() && now - client.heard > limit)
+        };
+        self.clients.iter().filter(|(_, client)| is_overdue(client)).map(|(id, _)| *id).collect()
+    }
+
+    pub fn remove(&mut self, id: ClientId) {
+        self.clients.remove(&id);
+    }
+}

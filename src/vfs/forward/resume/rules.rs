@@ -1,0 +1,69 @@
+//! Decides what becomes of a change to a file that an earlier leader may have applied already.
+//!
+//! A leader's successor has the file in some state between its last sync and its last change, and
+//! does not know which. Writes at fixed offsets, truncations and holes only assign values. Replaying
+//! all of them in order therefore gives the same result from each of those states.
+
+use crate::metadata::WriteMark;
+use crate::vfs::forward::call::{Attempt, CallNumber};
+
+/// What the leader knows when the change arrives.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::vfs::forward) struct Facts {
+    /// The caller's mark for the file.
+    pub mark: WriteMark,
+    pub writer: Writer,
+    pub size: u64,
+    pub appends: bool,
+}
+
+/// The client that may have unsynced changes to the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::vfs::forward) enum Writer {
+    None,
+    Caller,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::vfs::forward) enum Verdict {
+    Apply,
+    /// The append may be in the file already, so it is written at the offset that it had.
+    Rewrite {
+        offset: u64,
+    },
+    /// It is durable, and would now overwrite later changes.
+    Skip,
+    /// No surviving state has it. The caller sends it again after the grace period.
+    NotApplied,
+    /// The file lacks an earlier change, so the result would differ from what the program saw.
+    Gap,
+}
+
+pub(in crate::vfs::forward) fn judge(number: CallNumber, facts: Facts) -> Verdict {
+    let Facts { mark, writer, size, appends } = facts;
+    match number.attempt {
+        Attempt::First => Verdict::Apply,
+        _ if number.serial <= mark.durable_through => Verdict::Skip,
+
+        // Two logs of one file can meet only under a policy whose syncs do not reach the backends.
+        Attempt::Replay { min_size } if size < min_size || writer == Writer::Other => Verdict::Gap,
+        Attempt::Replay { .. } => Verdict::Apply,
+
+        Attempt::Repeat => match mark.intent.filter(|intent| intent.serial == number.serial) {
+            Some(intent) if appends && size > intent.size => {
+                Verdict::Rewrite { offset: intent.size }
+            }
+            Some(intent) if appends && size < intent.size => Verdict::Gap,
+            Some(_) => Verdict::Apply,
+            None if writer == Writer::Caller && !appends => Verdict::Apply,
+            None => Verdict::NotApplied,
+        },
+    }
+}
+
+/// Returns whether a change must be announced in its caller's mark before it is applied. Otherwise
+/// the caller's log shows a successor that nobody else can have changed the file since.
+pub(in crate::vfs::forward) fn needs_intent(appends: bool, has_unsynced_changes: bool) -> bool {
+    appends || !has_unsynced_changes
+}

@@ -1,0 +1,481 @@
+//! Runs one session's calls so that a successor applies each change exactly once, and in order.
+//!
+//! A *logged* change is answered at once, and its client keeps it until the file is synced. Any other
+//! change is answered when it is durable, together with a receipt that a repetition finds.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Instant;
+
+use rustix::io::Errno;
+
+use super::durability::{Temporary, end_tenure, keep_without_name, save, take_over, void_log};
+use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
+use super::shared_files::Turn;
+use super::term::Term;
+use crate::metadata::{ClientId, Intent, PendingReceipt, Receipt, RenameMode, WriteMark};
+use crate::types::{FileKind, Ino, Name};
+use crate::vfs::error::{Result, VfsError};
+use crate::vfs::forward::call::{
+    Answer, Attempt, Call, CallNumber, Continuity, Creation, Edit, OpenTarget, Query, Reclaim,
+    Request, io_error,
+};
+use crate::vfs::forward::executor::Executor;
+use crate::vfs::handle::{HandleId, OpenOptions};
+use crate::vfs::interface::Position;
+use crate::vfs::ops::attr::SetAttr;
+
+/// A change of a client that can resume.
+#[derive(Clone, Copy)]
+struct Numbered {
+    client: ClientId,
+    number: CallNumber,
+}
+
+pub(in crate::vfs::forward) struct Sequencer {
+    pub executor: Executor,
+    term: Arc<Term>,
+    node: String,
+    session: u64,
+}
+
+impl Sequencer {
+    pub fn new(executor: Executor, term: &Arc<Term>, node: &str, session: u64) -> Self {
+        Self { executor, term: Arc::clone(term), node: node.to_owned(), session }
+    }
+
+    pub async fn run(&self, request: Request) -> Result<Answer> {
+        let Request { call, number } = request;
+        let client = self.executor.client();
+        let numbered = client.zip(number).map(|(client, number)| Numbered { client, number });
+        if let Some(client) = client.filter(|_| !self.term.grace_ended.is_cancelled()) {
+            self.term.roster.lock().hear(client, Instant::now());
+        }
+
+        match call {
+            Call::Reclaim(step) => Box::pin(self.reclaim(step)).await,
+            Call::Open { id, target: OpenTarget::Existing(ino), options } => {
+                Box::pin(self.open(id, ino, options)).await
+            }
+            Call::Open { id, target, options } => {
+                Box::pin(self.create(id, target, options, numbered)).await
+            }
+            Call::Flush(id) | Call::Fsync(id) if client.is_some() => {
+                Box::pin(self.sync(id, call)).await
+            }
+            _ => match call.changed() {
+                Some(ino) if call.is_logged() => Box::pin(self.log(ino, call, numbered)).await,
+                Some(ino) => Box::pin(self.change_durably(ino, call, numbered)).await,
+                None => self.executor.run(call).await,
+            },
+        }
+    }
+
+    /// Makes all changes of the session durable.
+    pub async fn sync_all(&self) -> Result<()> {
+        if let Some(client) = self.executor.client() {
+            for ino in self.term.files.unsynced_files_of(client) {
+                let saved = save(&self.term, ino).await;
+                // The node may release the file meanwhile.
+                if self.term.files.tenure(ino).is_some() {
+                    saved?;
+                }
+            }
+        }
+        self.executor.sync_all().await
+    }
+
+    async fn log(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
+        let turn = self.term.files.take_turn(ino).await;
+        let Some(Numbered { client, number }) = numbered else {
+            take_over(&self.term, &turn, None).await?;
+            return self.executor.run(call).await;
+        };
+        if number.attempt == Attempt::First {
+            take_over(&self.term, &turn, Some(client)).await?;
+        }
+
+        let rows = self.term.rows()?;
+        let record = self.executor.vfs().attributes(ino)?;
+        let tenure = turn.tenure();
+        let is_replay = matches!(number.attempt, Attempt::Replay { .. });
+        let appends = !is_replay && self.executor.appends(&call)?;
+        let has_unsynced_changes = tenure.is_some_and(|tenure| !tenure.is_synced);
+        let announces = !is_replay && needs_intent(appends, has_unsynced_changes);
+        let needs_mark = announces || number.attempt != Attempt::First;
+        let mark = if needs_mark { rows.mark(client, ino)? } else { WriteMark::default() };
+        let writer = match tenure {
+            Some(tenure) if tenure.client == client => Writer::Caller,
+            Some(_) => Writer::Other,
+            None => Writer::None,
+        };
+
+        let rewrite_at = match judge(number, Facts { mark, writer, size: record.size, appends }) {
+            Verdict::Apply if writer != Writer::Other => None,
+            Verdict::Rewrite { offset } if writer != Writer::Other => Some(offset),
+            Verdict::Skip => return self.answer_again(ino, &call, 0).await,
+            Verdict::NotApplied => return Ok(Answer::NotApplied),
+            _ => return Err(io_error("the file has lost earlier changes in a failover")),
+        };
+        let size_before = rewrite_at.unwrap_or(record.size);
+
+        turn.note_change(client, 0);
+        if announces {
+            let intent = Some(Intent { serial: number.serial, size: size_before });
+            rows.set_mark(client, ino, WriteMark { intent, ..mark })?;
+        }
+        // A takeover removes a file whose only content is on no backend, unless it is kept.
+        let has_no_fallback = record.content.is_none() && record.former.is_none();
+        if !has_unsynced_changes && has_no_fallback && record.size == 0 && record.nlink > 0 {
+            rows.keep(ino)?;
+        }
+
+        let is_write = matches!(call, Call::Write { .. });
+        let answer = if is_replay || rewrite_at.is_some() {
+            self.apply_again(ino, call, rewrite_at).await
+        } else {
+            self.executor.run(call).await
+        };
+        let answer = match answer {
+            // The first attempt has removed the attribute.
+            Err(error) if number.attempt != Attempt::First && error.errno().0 == libc::ENODATA => {
+                Answer::Done
+            }
+            answer => answer?,
+        };
+        turn.note_change(client, number.serial);
+
+        Ok(match answer {
+            _ if is_write => Answer::Written { size_before, appends },
+            answer => answer,
+        })
+    }
+
+    /// Applies a change that was permitted before. The handle that it came through may be closed.
+    async fn apply_again(&self, ino: Ino, call: Call, offset: Option<u64>) -> Result<Answer> {
+        let options = OpenOptions { write: true, append: true, ..OpenOptions::default() };
+        let file = Temporary::open(self.term.writable_vfs()?, ino, options)?;
+
+        let call = match call {
+            Call::Write { at, data, mode } => {
+                let at = Position { ino, handle: file.id, offset: offset.unwrap_or(at.offset) };
+                return self.executor.overwrite(at, &data, mode).await.map(|()| Answer::Done);
+            }
+            Call::Allocate { at, len, mode, caller } => {
+                Call::Allocate { at: Position { handle: file.id, ..at }, len, mode, caller }
+            }
+            Call::Edit { ino, edit, .. } => Call::Edit { ino, edit, writer: Some(file.id) },
+            _ => return Err(Errno::INVAL.into()),
+        };
+        self.executor.dispatch(call).await
+    }
+
+    /// Builds the answer to a call that has taken effect already.
+    async fn answer_again(&self, ino: Ino, call: &Call, result: u64) -> Result<Answer> {
+        let described = match call {
+            Call::Write { .. } => return Ok(Answer::Written { size_before: 0, appends: false }),
+            Call::Copy { .. } => return Ok(Answer::Number(result)),
+            Call::Edit { edit: Edit::SetAttributes(_), .. } => ino,
+            Call::Edit { edit: Edit::Make { .. } | Edit::Link { .. }, .. } => Ino(result),
+            _ => return Ok(Answer::Done),
+        };
+        self.executor.run(Call::Query(Query::Attributes(described))).await
+    }
+
+    /// Returns the result of an earlier attempt, once that is durable.
+    async fn earlier_result(&self, ino: Ino, numbered: Option<Numbered>) -> Result<Option<u64>> {
+        let repeated = numbered.filter(|one| one.number.attempt == Attempt::Repeat);
+        let Some(Numbered { client, number }) = repeated else { return Ok(None) };
+        let receipt = self.term.rows()?.receipt(client, number.slot)?;
+        let Some(receipt) = receipt.filter(|one| one.serial == number.serial) else {
+            return Ok(None);
+        };
+
+        // The receipt may be only in the tree of this node, which has led before.
+        let is_present = self.executor.vfs().attributes(ino).is_ok();
+        self.term.publish(if is_present { ino } else { Ino::ROOT }).await?;
+        Ok(Some(receipt.result))
+    }
+
+    /// Runs a call whose transaction on the entry `name` of `ino`, or on that inode, gets a receipt.
+    async fn run_with_receipt(
+        &self,
+        call: Call,
+        ino: Ino,
+        name: Option<&Name>,
+        numbered: Option<Numbered>,
+    ) -> Result<Answer> {
+        let mut work = Box::pin(self.executor.run(call));
+        let Some(Numbered { client, number }) = numbered else { return work.await };
+
+        let receipt = PendingReceipt::new(client, number.slot, number.serial, ino, name);
+        poll_fn(|context| receipt.during(|| work.as_mut().poll(context))).await
+    }
+
+    /// Adds the receipt of a change to a file's data, which has no transaction of its own.
+    fn add_receipt(&self, numbered: Option<Numbered>, result: u64) -> Result<()> {
+        let Some(Numbered { client, number }) = numbered else { return Ok(()) };
+        let receipt = Receipt { serial: number.serial, result };
+        Ok(self.term.rows()?.set_receipt(client, number.slot, receipt)?)
+    }
+
+    async fn change_durably(
+        &self,
+        ino: Ino,
+        call: Call,
+        numbered: Option<Numbered>,
+    ) -> Result<Answer> {
+        if let Some(result) = self.earlier_result(ino, numbered).await? {
+            return self.answer_again(ino, &call, result).await;
+        }
+        let Call::Edit { edit, .. } = &call else { return self.copy(ino, call, numbered).await };
+        if let Some(name) = edit.name().cloned() {
+            return self.change_name(ino, &name, call, numbered).await;
+        }
+
+        let turn = self.term.files.take_turn(ino).await;
+        end_tenure(&self.term, &turn).await?;
+        if !matches!(edit, Edit::SetAttributes(SetAttr { size: Some(_), .. })) {
+            return self.run_with_receipt(call, ino, None, numbered).await;
+        }
+        let answer = self.executor.run(call).await?;
+        self.add_receipt(numbered, 0)?;
+        Ok(answer)
+    }
+
+    /// A copy cannot be replayed, because its source may change. So it is synced at once.
+    async fn copy(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
+        let turn = self.term.files.take_turn(ino).await;
+        take_over(&self.term, &turn, numbered.map(|one| one.client)).await?;
+        let answer = self.executor.run(call).await?;
+
+        if let (Some(_), Answer::Number(copied)) = (numbered, &answer) {
+            save(&self.term, ino).await?;
+            void_log(&self.term, &turn)?;
+            self.add_receipt(numbered, *copied)?;
+        }
+        Ok(answer)
+    }
+
+    /// A log may begin with the creation of its file, which is void once the file's names change.
+    async fn change_name(
+        &self,
+        parent: Ino,
+        name: &Name,
+        call: Call,
+        numbered: Option<Numbered>,
+    ) -> Result<Answer> {
+        let vfs = self.executor.vfs();
+        // The change itself reports a name that cannot be found.
+        let tree = &vfs.shared.namespace.tree;
+        let find = |parent: Ino, name: &Name| Some(tree.lookup(parent, name).ok()?.ino);
+        let (moved, removed) = match &call {
+            Call::Edit { edit: Edit::Link { source, .. }, .. } => (vec![*source], None),
+            Call::Edit { edit: Edit::Unlink(_), .. } => (Vec::new(), find(parent, name)),
+            Call::Edit { edit: Edit::Rename { old_parent, old_name, mode, .. }, .. } => {
+                let target = find(parent, name);
+                let replaces = !matches!(mode, RenameMode::NoReplace | RenameMode::Exchange);
+                let both = find(*old_parent, old_name).into_iter().chain(target).collect();
+                (both, target.filter(|_| replaces))
+            }
+            _ => (Vec::new(), None),
+        };
+
+        // Turns are taken in the order of the inodes, so that two renames cannot deadlock.
+        let mut involved: Vec<Ino> = moved.into_iter().chain(removed).collect();
+        involved.sort_unstable();
+        involved.dedup();
+        let mut turns = Vec::new();
+        for ino in involved {
+            turns.push(self.term.files.take_turn(ino).await);
+        }
+
+        let mut unsaved = None;
+        for turn in &turns {
+            if Some(turn.ino) != removed {
+                end_tenure(&self.term, turn).await?;
+            } else if let Err(error) = self.prepare_removal(turn).await {
+                // Full stores must not prevent a removal.
+                tracing::warn!(%error, ino = %turn.ino, "a deleted open file will not outlast a failover");
+                unsaved = Some(turn);
+            }
+        }
+
+        let answer = self.run_with_receipt(call, parent, Some(name), numbered).await?;
+        if let Some(turn) = unsaved {
+            self.term.rows()?.stop_keeping(turn.ino)?;
+            void_log(&self.term, turn)?;
+        }
+        Ok(answer)
+    }
+
+    async fn prepare_removal(&self, turn: &Turn<'_>) -> Result<()> {
+        if self.term.files.users(turn.ino).is_empty() {
+            return Ok(());
+        }
+        let record = self.executor.vfs().attributes(turn.ino)?;
+        if record.kind == FileKind::File && record.nlink == 1 {
+            keep_without_name(&self.term, turn).await
+        } else {
+            end_tenure(&self.term, turn).await
+        }
+    }
+
+    async fn open(&self, id: HandleId, ino: Ino, options: OpenOptions) -> Result<Answer> {
+        let call = Call::Open { id, target: OpenTarget::Existing(ino), options };
+        if self.executor.client().is_none() {
+            return self.executor.run(call).await;
+        }
+        let _turn = self.term.files.take_turn(ino).await;
+        let answer = self.executor.run(call).await?;
+
+        // The file was deleted after the caller's lookup.
+        if matches!(&answer, Answer::Opened { entry, .. } if entry.record.nlink == 0)
+            && let Err(error) = save(&self.term, ino).await
+        {
+            tracing::warn!(%error, %ino, "a deleted open file will not outlast a failover");
+        }
+        Ok(answer)
+    }
+
+    async fn create(
+        &self,
+        id: HandleId,
+        target: OpenTarget,
+        options: OpenOptions,
+        numbered: Option<Numbered>,
+    ) -> Result<Answer> {
+        let OpenTarget::New { parent, name, .. } = target.clone() else {
+            return Err(Errno::INVAL.into());
+        };
+        let truncates = options.truncate;
+        let options = OpenOptions { truncate: false, ..options };
+        if let Some(ino) = self.earlier_result(parent, numbered).await? {
+            return self.open(id, Ino(ino), options).await;
+        }
+
+        // A file without a name may be created twice, because nobody can find the first.
+        let confirmed = numbered.filter(|_| name.is_some());
+        let call = Call::Open { id, target, options };
+        let answer = self.run_with_receipt(call, parent, name.as_ref(), confirmed).await?;
+
+        match (answer, numbered) {
+            (Answer::Created(entry), Some(Numbered { client, number })) => {
+                let turn = self.term.files.take_turn(entry.ino).await;
+                take_over(&self.term, &turn, Some(client)).await?;
+                turn.note_change(client, number.serial);
+                Ok(Answer::Created(entry))
+            }
+            (Answer::Created(entry), None) => Ok(Answer::Opened { entry, is_append_only: false }),
+            // Another node has created the file since the caller's lookup.
+            (Answer::Opened { entry, is_append_only }, _) if truncates => {
+                let ino = entry.ino;
+                let edit = Edit::SetAttributes(SetAttr { size: Some(0), ..SetAttr::default() });
+                let truncation = Call::Edit { ino, edit, writer: None };
+                let Answer::Entry(entry) = self.change_durably(ino, truncation, None).await? else {
+                    return Err(Errno::IO.into());
+                };
+                self.add_receipt(numbered, ino.0)?;
+                Ok(Answer::Opened { entry, is_append_only })
+            }
+            (answer, _) => Ok(answer),
+        }
+    }
+
+    /// Runs a flush or an `fsync`. If it is answered as synced, the client drops its log of the file.
+    async fn sync(&self, id: HandleId, call: Call) -> Result<Answer> {
+        let handle = self.executor.handle(id)?;
+        let ino = handle.node.ino;
+        let before = self.term.files.tenure(ino);
+        let is_nameless = handle.node.row().nlink == 0;
+        let is_fsync = matches!(call, Call::Fsync(_));
+
+        // The log has the changes of the client's other handles too.
+        handle.changed();
+        let answer = self.executor.run(call).await?;
+
+        // After its last close, a client has no log of a file that others may still read.
+        if is_nameless && (is_fsync || self.term.files.users(ino).len() > 1) {
+            save(&self.term, ino).await?;
+            return Ok(Answer::Synced(true));
+        }
+        if let (Answer::Synced(true), Some(tenure)) = (&answer, before) {
+            self.term.files.note_synced(ino, tenure);
+        }
+        Ok(answer)
+    }
+
+    async fn reclaim(&self, step: Reclaim) -> Result<Answer> {
+        if let Reclaim::Begin(named) = step {
+            let (client, continuity) = self.term.connect(named, &self.node, self.session)?;
+            self.executor.set_client(client)?;
+            if continuity == Continuity::Lost {
+                self.term.try_to_publish().await;
+            }
+            return Ok(Answer::Resumed { client, continuity });
+        }
+
+        let client = self.executor.client().ok_or(Errno::INVAL)?;
+        match step {
+            Reclaim::Begin(_) => Err(Errno::INVAL.into()),
+            Reclaim::File { id, ino, options, creation } => {
+                let turn = self.term.files.take_turn(ino).await;
+                let serial = self.create_again(client, &turn, creation)?;
+                let target = OpenTarget::Existing(ino);
+                self.executor.run(Call::Open { id, target, options }).await?;
+                serial.inspect(|serial| turn.note_change(client, *serial));
+                Ok(Answer::Done)
+            }
+            Reclaim::Locks(locks) => {
+                // This excludes the expiry of the client, after which others may have had its locks.
+                let roster = self.term.roster.lock();
+                let is_current = roster.is_latest(client, self.session);
+                let refused = if is_current {
+                    self.term.locks.lock().reclaim(client.0, locks)
+                } else {
+                    locks
+                };
+                Ok(Answer::Refused(refused))
+            }
+            Reclaim::End => {
+                let rows = self.term.rows()?;
+                for ino in rows.marked_files(client)? {
+                    if !self.term.files.users(ino).contains(&client) {
+                        rows.remove_mark(client, ino)?;
+                    }
+                }
+                self.term.roster.lock().end_reclaim(client, self.session);
+                Ok(Answer::Done)
+            }
+        }
+    }
+
+    /// Replays the creation of a file. Returns its serial number, unless the log is obsolete.
+    fn create_again(
+        &self,
+        client: ClientId,
+        turn: &Turn<'_>,
+        creation: Option<Box<Creation>>,
+    ) -> Result<Option<u64>> {
+        let Some(creation) = creation else { return Ok(None) };
+        let Creation { serial, parent, name, node } = *creation;
+        if serial <= self.term.rows()?.mark(client, turn.ino)?.durable_through {
+            return Ok(None);
+        }
+        if turn.tenure().is_some_and(|tenure| tenure.client != client) {
+            return Err(io_error("the file has lost earlier changes in a failover"));
+        }
+
+        let vfs = self.term.writable_vfs()?;
+        let is_missing = |error: &VfsError| error.errno().0 == libc::ENOENT;
+        match vfs.attributes(turn.ino) {
+            Ok(record) if record.btime == node.now => {}
+            Ok(_) => return Err(io_error("another file has taken the number of a new file")),
+            Err(error) if is_missing(&error) => {
+                vfs.directories.create_again(turn.ino, parent, name.as_ref(), &node)?;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(Some(serial))
+    }
+}

@@ -1,0 +1,166 @@
+//! The files that the clients have open on the leader, and the one writer of each.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+use crate::metadata::ClientId;
+use crate::types::Ino;
+
+/// The client that may have changes to a file in its log. It stays the writer after a sync, because
+/// the answer to that may not have reached it.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::vfs::forward) struct Tenure {
+    pub client: ClientId,
+    /// The serial number of its last change that was applied.
+    pub serial: u64,
+    pub is_synced: bool,
+}
+
+#[derive(Default)]
+struct SharedFile {
+    /// The number of handles of each client.
+    opens: HashMap<ClientId, usize>,
+    tenure: Option<Tenure>,
+    /// The mark that has ended the last tenure may not be durable yet.
+    has_unpublished_mark: bool,
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The calls that have the turn, or wait for it.
+    calls: usize,
+}
+
+impl SharedFile {
+    fn is_unused(&self) -> bool {
+        self.opens.is_empty() && self.calls == 0
+    }
+}
+
+/// Which of the handles of a file have ended with a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::vfs::forward) enum Closed {
+    Handle,
+    AllOfClient,
+    All,
+}
+
+#[derive(Default)]
+pub(in crate::vfs::forward) struct SharedFiles(Mutex<HashMap<Ino, SharedFile>>);
+
+/// The exclusive right to change a file, to open it or to remove one of its names.
+pub(in crate::vfs::forward) struct Turn<'f> {
+    files: &'f SharedFiles,
+    pub ino: Ino,
+    /// `None` only during the wait.
+    guard: Option<OwnedMutexGuard<()>>,
+}
+
+impl SharedFiles {
+    pub async fn take_turn(&self, ino: Ino) -> Turn<'_> {
+        let lock = self.change(ino, |file| {
+            file.calls += 1;
+            Arc::clone(&file.turn)
+        });
+        let mut turn = Turn { files: self, ino, guard: None };
+        turn.guard = Some(lock.lock_owned().await);
+        turn
+    }
+
+    pub fn note_open(&self, ino: Ino, client: ClientId) {
+        self.change(ino, |file| *file.opens.entry(client).or_default() += 1);
+    }
+
+    /// A client drops its log of a file before it releases its last handle.
+    pub fn note_release(&self, ino: Ino, client: ClientId) -> Closed {
+        self.change(ino, |file| {
+            let handles = file.opens.remove(&client).unwrap_or(0);
+            debug_assert!(handles > 0, "a handle was released twice");
+            if handles > 1 {
+                file.opens.insert(client, handles - 1);
+                return Closed::Handle;
+            }
+
+            file.tenure.take_if(|tenure| tenure.client == client);
+            if file.opens.is_empty() { Closed::All } else { Closed::AllOfClient }
+        })
+    }
+
+    /// Returns the clients that have the file open.
+    pub fn users(&self, ino: Ino) -> Vec<ClientId> {
+        self.0.lock().get(&ino).map(|file| file.opens.keys().copied().collect()).unwrap_or_default()
+    }
+
+    pub fn tenure(&self, ino: Ino) -> Option<Tenure> {
+        self.0.lock().get(&ino)?.tenure
+    }
+
+    /// Notes a sync that began when the file had the tenure `before`.
+    pub fn note_synced(&self, ino: Ino, before: Tenure) {
+        self.change(ino, |file| {
+            if let Some(tenure) = &mut file.tenure
+                && (tenure.client, tenure.serial) == (before.client, before.serial)
+            {
+                tenure.is_synced = true;
+            }
+        });
+    }
+
+    pub fn unsynced_files_of(&self, client: ClientId) -> Vec<Ino> {
+        let is_unsynced = |tenure: Tenure| tenure.client == client && !tenure.is_synced;
+        let files = self.0.lock();
+        let unsynced = files.iter().filter(|(_, file)| file.tenure.is_some_and(is_unsynced));
+        unsynced.map(|(ino, _)| *ino).collect()
+    }
+
+    fn change<T>(&self, ino: Ino, change: impl FnOnce(&mut SharedFile) -> T) -> T {
+        let mut files = self.0.lock();
+        let file = files.entry(ino).or_default();
+        let result = change(file);
+        if file.is_unused() {
+            files.remove(&ino);
+        }
+        result
+    }
+}
+
+impl Turn<'_> {
+    pub fn tenure(&self) -> Option<Tenure> {
+        self.files.tenure(self.ino)
+    }
+
+    /// Makes `client` the writer, with unsynced changes up to at least `serial`.
+    pub fn note_change(&self, client: ClientId, serial: u64) {
+        self.files.change(self.ino, |file| {
+            debug_assert!(
+                file.tenure.is_none_or(|tenure| tenure.client == client),
+                "a file has two writers"
+            );
+            let serial = file.tenure.map_or(serial, |tenure| tenure.serial.max(serial));
+            file.tenure = Some(Tenure { client, serial, is_synced: false });
+        });
+    }
+
+    /// Notes that the writer's mark now covers all of its changes.
+    pub fn end_tenure(&self) {
+        self.files.change(self.ino, |file| {
+            file.tenure = None;
+            file.has_unpublished_mark = true;
+        });
+    }
+
+    pub fn has_unpublished_mark(&self) -> bool {
+        self.files.change(self.ino, |file| file.has_unpublished_mark)
+    }
+
+    pub fn note_published(&self) {
+        self.files.change(self.ino, |file| file.has_unpublished_mark = false);
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.guard = None;
+        self.files.change(self.ino, |file| file.calls -= 1);
+    }
+}

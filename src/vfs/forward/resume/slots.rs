@@ -1,0 +1,54 @@
+//! Numbers a client's changes.
+//!
+//! The leader keeps one receipt for each *slot*. A slot serves one call at a time, so the number of
+//! receipts is that of the most calls that were ever in flight together.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::vfs::error::Result;
+use crate::vfs::forward::call::io_error;
+
+const MAX_SLOTS: u16 = 256;
+
+pub(in crate::vfs::forward) struct Slots {
+    last_serial: AtomicU64,
+    /// The one that was used last is at the end.
+    free: Mutex<Vec<u16>>,
+    available: Semaphore,
+}
+
+pub(in crate::vfs::forward) struct Slot<'s> {
+    slots: &'s Slots,
+    pub number: u16,
+    _permit: SemaphorePermit<'s>,
+}
+
+impl Slots {
+    pub fn new() -> Self {
+        Self {
+            last_serial: AtomicU64::default(),
+            free: Mutex::new((0..MAX_SLOTS).rev().collect()),
+            available: Semaphore::new(MAX_SLOTS.into()),
+        }
+    }
+
+    pub fn next_serial(&self) -> u64 {
+        self.last_serial.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub async fn take(&self) -> Result<Slot<'_>> {
+        let permit = self.available.acquire().await.ok();
+        let taken = permit.and_then(|permit| Some((self.free.lock().pop()?, permit)));
+        let (number, permit) = taken.ok_or_else(|| io_error("a call has found no free slot"))?;
+        Ok(Slot { slots: self, number, _permit: permit })
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.slots.free.lock().push(self.number);
+    }
+}

@@ -1,0 +1,210 @@
+//! The state that the sessions of one leader share: its clients, their locks and their open files.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::io::Errno;
+
+use super::roster::Roster;
+use super::shared_files::{Closed, SharedFiles};
+use crate::metadata::{ClientId, ClientRecord, ClientRows};
+use crate::runtime::Cancel;
+use crate::types::Ino;
+use crate::vfs::error::Result;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::forward::call::Continuity;
+use crate::vfs::forward::lock_table::LockTable;
+use crate::vfs::forward::task::{off_runtime, resolve};
+use crate::vfs::interface::Response;
+
+/// How long a change to the list of clients waits for the backends. Reads must go on without them.
+const PUBLICATION_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Returns whether a term, or a node's lease in it, still lasts.
+pub(crate) type Validity = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// Describes the term that this node has been elected for.
+pub(crate) struct Leadership {
+    pub epoch: u64,
+    pub is_valid: Validity,
+    /// Every node of the cluster keeps the rows of the clients current when it leads.
+    pub is_known_to_resume: bool,
+    /// How long a client that has a lease may be silent before it loses its locks and its log.
+    pub patience: Duration,
+}
+
+pub(in crate::vfs::forward) struct Term {
+    pub leadership: Leadership,
+    /// Each term has a filesystem of its own, which refuses changes after it.
+    vfs: Weak<Vfs>,
+    pub locks: Mutex<LockTable>,
+    pub files: SharedFiles,
+    pub roster: Mutex<Roster>,
+    /// Until then, only calls that reclaim are run.
+    pub grace_ended: Cancel,
+    is_closed: AtomicBool,
+}
+
+impl Term {
+    /// Returns a term without clients, in which a node reads its own tree.
+    pub fn without_leader() -> Arc<Self> {
+        let leadership = Leadership {
+            epoch: 0,
+            is_valid: Arc::new(|| false),
+            is_known_to_resume: false,
+            patience: Duration::ZERO,
+        };
+        let term = Self::new(leadership, Weak::new(), Roster::default());
+        term.grace_ended.cancel();
+        term
+    }
+
+    /// Begins the grace period for the clients of the previous leader.
+    pub fn begin(leadership: Leadership, vfs: &Arc<Vfs>) -> Result<Arc<Self>> {
+        let mut roster = Roster::default();
+        for (client, record) in vfs.shared.namespace.clients.clients()? {
+            // A leader in between may have given away a client's locks without a note.
+            if record.epoch + 1 == leadership.epoch || leadership.is_known_to_resume {
+                roster.expect(client, &record.node, Instant::now());
+            }
+        }
+        Ok(Self::new(leadership, Arc::downgrade(vfs), roster))
+    }
+
+    fn new(leadership: Leadership, vfs: Weak<Vfs>, roster: Roster) -> Arc<Self> {
+        Arc::new(Self {
+            leadership,
+            vfs,
+            locks: Mutex::default(),
+            files: SharedFiles::default(),
+            roster: Mutex::new(roster),
+            grace_ended: Cancel::default(),
+            is_closed: AtomicBool::default(),
+        })
+    }
+
+    pub fn is_valid(&self) -> bool {
+        !self.is_closed.load(Ordering::Acquire) && (self.leadership.is_valid)()
+    }
+
+    /// Ends the term for an unmount. The rows of its clients stay for the successor.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+    }
+
+    /// Returns the filesystem. Fails with `EROFS` unless it accepts changes.
+    pub fn writable_vfs(&self) -> Result<Arc<Vfs>> {
+        let vfs = self.vfs.upgrade().ok_or(Errno::ROFS)?;
+        vfs.base.access.refuse_fenced()?;
+        Ok(vfs)
+    }
+
+    pub fn rows(&self) -> Result<Arc<ClientRows>> {
+        Ok(Arc::clone(&self.writable_vfs()?.shared.namespace.clients))
+    }
+
+    /// Waits until the rows that were written so far are as durable as the policy of `ino` asks.
+    pub async fn publish(&self, ino: Ino) -> Result<()> {
+        let steps = self.writable_vfs()?.sync_directory_steps(ino);
+        resolve(Response::Blocking(Box::new(steps))).await
+    }
+
+    pub async fn try_to_publish(&self) {
+        match tokio::time::timeout(PUBLICATION_PATIENCE, self.publish(Ino::ROOT)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "cannot replicate the list of the mounts"),
+            Err(_) => tracing::warn!("the list of the mounts is not replicated yet"),
+        }
+    }
+
+    /// Gives `session` to the client that the node has named, or to a new one.
+    pub fn connect(
+        &self,
+        named: Option<ClientId>,
+        node: &str,
+        session: u64,
+    ) -> Result<(ClientId, Continuity)> {
+        let rows = self.rows()?;
+        // The lock table knows the other sessions by their small numbers.
+        let fresh = ClientId(fastrand::u64(1 << 63..));
+        let record = ClientRecord { node: node.to_owned(), epoch: self.leadership.epoch };
+
+        let mut roster = self.roster.lock();
+        let (client, continuity) = roster.connect(named, fresh, node, session, Instant::now());
+        // Without the row, the client only cannot resume. A full disk must not keep it from reading.
+        if let Err(error) = rows.set_client(client, &record) {
+            tracing::warn!(%error, node, "cannot record a node's mount for the next leader");
+        }
+        Ok((client, continuity))
+    }
+
+    /// Removes the rows that a client needed for a handle that it is releasing.
+    pub fn note_release(&self, ino: Ino, client: ClientId) -> Result<()> {
+        let closed = self.files.note_release(ino, client);
+        // After its term, the rows belong to the successor.
+        let Some(rows) = self.rows().ok().filter(|_| self.is_valid()) else { return Ok(()) };
+
+        if closed >= Closed::AllOfClient {
+            rows.remove_mark(client, ino)?;
+        }
+        if closed == Closed::All && self.grace_ended.is_cancelled() {
+            rows.stop_keeping(ino)?;
+        }
+        Ok(())
+    }
+
+    /// Gives up clients. A successor must not resume them either, so their rows go before their locks.
+    pub fn expire(self: &Arc<Self>, clients: &[ClientId]) -> Result<()> {
+        // A node's lease may have vanished together with the leader's.
+        if !self.is_valid() {
+            return Ok(());
+        }
+        let vfs = self.writable_vfs()?;
+        {
+            let mut roster = self.roster.lock();
+            let is_wanted = |client| roster.contains(client) && !clients.contains(&client);
+            // Removals succeed on a disk that is too full for anything else.
+            vfs.shared.namespace.clients.retain_clients(is_wanted)?;
+            clients.iter().for_each(|client| roster.remove(*client));
+        }
+
+        let term = Arc::clone(self);
+        let publication = async move { term.try_to_publish().await };
+        vfs.bridge().block_on(off_runtime(vfs.bridge().clone(), publication))?;
+        for client in clients {
+            self.locks.lock().remove_session(client.0);
+        }
+        Ok(())
+    }
+
+    /// Ends the grace period once every client has reclaimed its state, or has been given up.
+    pub fn end_grace_if_complete(&self) -> Result<()> {
+        let roster = self.roster.lock();
+        if self.grace_ended.is_cancelled() || !roster.is_complete() {
+            return Ok(());
+        }
+        let vfs = self.writable_vfs()?;
+
+        // A full disk must not keep the cluster from reading.
+        if let Err(error) = self.remove_unclaimed(&vfs, &roster) {
+            tracing::warn!(%error, "cannot remove what the previous leader's clients have left");
+        }
+        self.grace_ended.cancel();
+        Ok(())
+    }
+
+    fn remove_unclaimed(&self, vfs: &Vfs, roster: &Roster) -> Result<()> {
+        let rows = &vfs.shared.namespace.clients;
+        rows.retain_clients(|client| roster.contains(client))?;
+
+        for ino in rows.kept_files()? {
+            if self.files.users(ino).is_empty() {
+                rows.stop_keeping(ino)?;
+                vfs.orphans.release_orphan(ino)?;
+            }
+        }
+        Ok(())
+    }
+}

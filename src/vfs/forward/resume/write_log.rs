@@ -1,0 +1,252 @@
+//! A client's changes to its open files that are not durable yet, in the order of their application.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::types::Ino;
+use crate::vfs::forward::call::{Answer, Call, Creation, Edit, Outcome};
+
+/// A change that the leader has answered.
+#[derive(Clone)]
+pub(in crate::vfs::forward) struct Logged {
+    pub serial: u64,
+    /// A write has the offset at which it was applied.
+    pub call: Call,
+    /// The size of the file before a write, and otherwise 0.
+    pub size_before: u64,
+}
+
+/// The one change to the file that is in flight.
+struct Pending {
+    serial: u64,
+    call: Call,
+    /// Set by the reconnection that has repeated it.
+    outcome: Option<Outcome>,
+}
+
+#[derive(Default)]
+struct State {
+    creation: Option<Creation>,
+    changes: VecDeque<Logged>,
+    /// The serial number of the last change that is not durable, and not in the log either.
+    unlogged: Option<u64>,
+    pending: Option<Pending>,
+    last_serial: u64,
+    bytes: u64,
+}
+
+/// The log of one file, which its handles on this node share.
+pub(in crate::vfs::forward) struct WriteLog {
+    pub ino: Ino,
+    /// Held by the change that is in flight.
+    pub turn: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+    /// The memory of all logs.
+    total_bytes: Arc<AtomicU64>,
+}
+
+fn truncation(call: &Call) -> Option<u64> {
+    let Call::Edit { edit: Edit::SetAttributes(set), .. } = call else { return None };
+    set.size
+}
+
+impl WriteLog {
+    pub fn note_creation(&self, creation: Creation) {
+        let mut state = self.state.lock();
+        state.last_serial = state.last_serial.max(creation.serial);
+        state.creation = Some(creation);
+    }
+
+    /// Notes a change that a leader of an earlier release has applied.
+    pub fn note_unlogged(&self, serial: u64) {
+        let mut state = self.state.lock();
+        state.last_serial = state.last_serial.max(serial);
+        state.unlogged = Some(state.last_serial);
+    }
+
+    pub fn begin(&self, serial: u64, call: &Call) {
+        self.state.lock().pending = Some(Pending { serial, call: call.clone(), outcome: None });
+    }
+
+    /// Returns the change that was sent and has no outcome.
+    pub fn unanswered(&self) -> Option<(u64, Call)> {
+        let state = self.state.lock();
+        let pending = state.pending.as_ref().filter(|pending| pending.outcome.is_none())?;
+        Some((pending.serial, pending.call.clone()))
+    }
+
+    /// Gives the change `serial` its outcome, and logs it if it has succeeded.
+    pub fn resolve(&self, serial: u64, call: &Call, outcome: Outcome) {
+        let mut state = self.state.lock();
+        if let Ok(answer) = &outcome {
+            self.push(&mut state, serial, call.clone(), answer);
+        }
+        if let Some(pending) = state.pending.as_mut().filter(|pending| pending.serial == serial) {
+            pending.outcome = Some(outcome);
+        }
+    }
+
+    fn push(&self, state: &mut State, serial: u64, mut call: Call, answer: &Answer) {
+        debug_assert!(state.changes.back().is_none_or(|last| last.serial < serial));
+        state.last_serial = state.last_serial.max(serial);
+        if let Some(unlogged) = &mut state.unlogged {
+            *unlogged = serial;
+            return;
+        }
+
+        let mut size = 0;
+        if let (Call::Write { at, .. }, Answer::Written { size_before, appends }) =
+            (&mut call, answer)
+        {
+            size = *size_before;
+            at.offset = if *appends { size } else { at.offset };
+        }
+        state.bytes += call.memory();
+        self.total_bytes.fetch_add(call.memory(), Ordering::Relaxed);
+        state.changes.push_back(Logged { serial, call, size_before: size });
+    }
+
+    /// Ends the change in flight if it has an outcome, and returns that.
+    pub fn take_outcome(&self) -> Option<Outcome> {
+        self.state.lock().pending.take_if(|pending| pending.outcome.is_some())?.outcome
+    }
+
+    /// Ends the change in flight, whose caller has stopped waiting.
+    pub fn abandon_pending(&self) {
+        self.state.lock().pending = None;
+    }
+
+    /// Returns the number to pass to [`Self::note_durable`] after a sync that begins now.
+    pub fn last_serial(&self) -> u64 {
+        self.state.lock().last_serial
+    }
+
+    pub fn note_durable(&self, through: u64) {
+        let mut state = self.state.lock();
+        state.creation.take_if(|creation| creation.serial <= through);
+        state.unlogged.take_if(|serial| *serial <= through);
+
+        // The change in flight may have no intent, so a successor needs an earlier one to judge it.
+        let durable = state.changes.partition_point(|change| change.serial <= through);
+        let is_all = durable == state.changes.len();
+        let spared = usize::from(is_all && state.pending.is_some());
+        self.drop_first(&mut state, durable.saturating_sub(spared));
+    }
+
+    /// Frees the log although it is not durable. A failover then fails the file's dirty handles.
+    pub fn give_up(&self) {
+        let mut state = self.state.lock();
+        state.unlogged = Some(state.last_serial);
+        self.drop_all(&mut state);
+    }
+
+    /// Empties the log, because its changes are durable or their loss has been reported.
+    pub fn clear(&self) {
+        let mut state = self.state.lock();
+        state.unlogged = None;
+        self.drop_all(&mut state);
+    }
+
+    fn drop_all(&self, state: &mut State) {
+        state.creation = None;
+        self.drop_first(state, state.changes.len());
+    }
+
+    fn drop_first(&self, state: &mut State, count: usize) {
+        let bytes: u64 = state.changes.drain(..count).map(|change| change.call.memory()).sum();
+        state.bytes -= bytes;
+        self.total_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns whether every change is durable.
+    pub fn is_empty(&self) -> bool {
+        let state = self.state.lock();
+        state.creation.is_none() && state.changes.is_empty() && state.unlogged.is_none()
+    }
+
+    pub fn can_replay(&self) -> bool {
+        self.state.lock().unlogged.is_none()
+    }
+
+    pub fn creation(&self) -> Option<Creation> {
+        self.state.lock().creation.clone()
+    }
+
+    /// Returns the changes, each with the least size that the file can have when it is replayed. The
+    /// successor may have any later truncation already.
+    pub fn to_replay(&self) -> Vec<(Logged, u64)> {
+        let state = self.state.lock();
+        let pending = state.pending.as_ref().and_then(|pending| truncation(&pending.call));
+        let mut later_truncation = pending.unwrap_or(u64::MAX);
+
+        let mut changes = Vec::new();
+        for change in state.changes.iter().rev() {
+            changes.push((change.clone(), change.size_before.min(later_truncation)));
+            later_truncation = later_truncation.min(truncation(&change.call).unwrap_or(u64::MAX));
+        }
+        changes.reverse();
+        changes
+    }
+}
+
+impl Drop for WriteLog {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+    }
+}
+
+/// The logs of all open files.
+#[derive(Default)]
+pub(in crate::vfs::forward) struct WriteLogs {
+    /// Each with the number of its handles.
+    open: Mutex<HashMap<Ino, (Arc<WriteLog>, usize)>>,
+    total_bytes: Arc<AtomicU64>,
+}
+
+impl WriteLogs {
+    /// Returns the log for a new handle.
+    pub fn open(&self, ino: Ino) -> Arc<WriteLog> {
+        let new_log = || WriteLog {
+            ino,
+            turn: tokio::sync::Mutex::default(),
+            state: Mutex::default(),
+            total_bytes: Arc::clone(&self.total_bytes),
+        };
+        let mut open = self.open.lock();
+        let (log, handles) = open.entry(ino).or_insert_with(|| (Arc::new(new_log()), 0));
+        *handles += 1;
+        Arc::clone(log)
+    }
+
+    /// Drops the log with its last handle.
+    pub fn close(&self, ino: Ino) {
+        let mut open = self.open.lock();
+        let Some((_, handles)) = open.get_mut(&ino) else { return };
+        *handles -= 1;
+        if *handles == 0 {
+            open.remove(&ino);
+        }
+    }
+
+    pub fn is_open(&self, ino: Ino) -> bool {
+        self.open.lock().contains_key(&ino)
+    }
+
+    pub fn open_files(&self) -> Vec<Ino> {
+        self.open.lock().keys().copied().collect()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.total_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn largest(&self) -> Option<Arc<WriteLog>> {
+        let open = self.open.lock();
+        let logs = open.values().map(|(log, _)| (log.state.lock().bytes, log));
+        let (bytes, log) = logs.max_by_key(|(bytes, _)| *bytes)?;
+        (bytes > 0).then(|| Arc::clone(log))
+    }
+}
