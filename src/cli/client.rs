@@ -20,6 +20,7 @@ use super::exit::termination_flag;
 use super::output::{Output, print_repeats};
 use super::owner::enter_volume;
 use super::owner::links::refuse_planted_links;
+use crate::daemon::cluster::join::{reach_stores, refuse_outside_cluster};
 use crate::daemon::offline;
 use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
@@ -353,6 +354,11 @@ impl Target {
             // The lock holder has no socket. If it is starting, the lock error identifies it; if it
             // is exiting, the lock is released shortly.
             drop(Lock::take(&self.volume)?);
+        }
+        if intent.writes() {
+            refuse_outside_cluster(&self.volume)?;
+        } else {
+            reach_stores(&self.volume);
         }
         Volume::start(&self.volume, &VolumeMode::default(), &StartOptions::new(intent))
     }

@@ -15,6 +15,7 @@ use super::client::Target;
 use super::output::Output;
 use crate::backends::peer::PORT;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, open_in, wrap};
+use crate::daemon::cluster::join::refuse_outside_cluster;
 use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
 use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
@@ -158,12 +159,12 @@ fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()
         started = true;
         true
     });
-    match result {
-        Some(ended) => report_shutdown(ended, started, &target, output),
-        None => Ok(run_serve(target.volume(), listen, |url| {
-            announce(&DashboardUrl { url: url.to_owned() });
-        })?),
+    if let Some(ended) = result {
+        return report_shutdown(ended, started, &target, output);
     }
+
+    refuse_outside_cluster(target.volume())?;
+    Ok(run_serve(target.volume(), listen, |url| announce(&DashboardUrl { url: url.to_owned() }))?)
 }
 
 /// Reports why the daemon stopped serving.

@@ -64,7 +64,13 @@ impl DaemonState {
                 return message
                     .serve(|GetCluster {}| Ok::<_, Error>(self.node().map(|node| status(node))));
             }
-            PromoteNode::NAME => return message.serve(|request| self.member()?.promote(request)),
+            PromoteNode::NAME => {
+                return message.serve(|request| {
+                    let node = self.member()?;
+                    let promoted = node.promote(request)?;
+                    node.await_mount_link().map(|()| promoted)
+                });
+            }
             LeaveCluster::NAME => return message.serve(|request| self.member()?.remove(request)),
             AwaitLatest::NAME => return message.serve(|AwaitLatest {}| self.await_latest()),
             GetStatus::NAME => self.check_mount()?,

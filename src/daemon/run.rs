@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::cluster::join::reach_stores;
 use super::cluster::node::ClusterOptions;
 use super::cluster::service::ClusterService;
 use super::service_manager::ServiceManager;
@@ -16,7 +17,7 @@ use super::state::DaemonState;
 use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
 use super::{desktop, http, tail};
 use crate::api;
-use crate::config::Settings;
+use crate::config::{RESTRICTIONS, Settings};
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
 use crate::protocol::operations::status::cluster::ClusterRole;
@@ -25,6 +26,7 @@ use crate::types::error::{Error, Failure, Result, failed, usage};
 use crate::types::named_path;
 use crate::vfs::ActiveVfs;
 use crate::volume::folder_check::check_folder;
+use crate::volume::follow::cluster::RememberedCluster;
 use crate::volume::identity::Identity;
 use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::hidden::HiddenFiles;
@@ -241,6 +243,7 @@ fn mount(
             options.read_only = cluster.role == ClusterRole::Leecher;
             let sessions = Sessions::new(&daemon.state, mode, &active);
             daemon.cluster = Some(ClusterService::join(cluster, &daemon.state, sessions, &active)?);
+            remember_cluster(&volume.dir, cluster, &options.kernel_options);
             if let Err(error) = volume.catch_up() {
                 tracing::warn!(%error, "cannot read the leader's changes; showing the last known state");
             }
@@ -267,6 +270,22 @@ fn mount(
     }
     let owners = Settings::load(&volume.dir).map_err(usage)?.access.owner_map();
     fuse::mount_active(&active, forwarding, &request.mountpoint, &options, owners).map_err(failed)
+}
+
+/// Lets later mounts and commands find the cluster. The mount works without that, as on a full disk.
+fn remember_cluster(dir: &Path, cluster: &ClusterOptions, kernel_options: &[String]) {
+    let mut restrictions = kernel_options.to_vec();
+    restrictions.retain(|flag| RESTRICTIONS.contains(&flag.as_str()));
+    let remembered = RememberedCluster {
+        url: cluster.url.text.clone(),
+        role: cluster.role,
+        store: cluster.store.as_ref().map(|store| store.url.clone()),
+        forwards: cluster.forwards,
+        restrictions,
+    };
+    if let Err(error) = remembered.save(dir) {
+        tracing::warn!(%error, "cannot remember the cluster; the next mount needs --cluster");
+    }
 }
 
 /// Closes the directory that the mount of an adopted folder covers, and watches it. The mount works
@@ -296,6 +315,8 @@ fn serve_mount(
     let mut start = start.clone();
     if matches!(sharing, Sharing::Cluster(_)) {
         (start.intent, start.node) = (Intent::Inspect, Some(NodeOptions::default()));
+    } else if host == Host::Program && mode.read_only {
+        reach_stores(&request.volume);
     }
     let mut daemon = Daemon::open(&request.volume, &mode, &start, request.http)?;
     let session = match mount(&mut daemon, request, &mode, sharing) {

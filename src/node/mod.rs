@@ -24,3 +24,4 @@ pub(crate) use self::serve::serve_gateway_with;
 pub use self::serve::{Serve, serve, serve_gateway, serve_routes};
 pub(crate) use self::source::CidPolicy;
 pub use self::source::Source;
+pub(crate) use self::votes::stored_vote;

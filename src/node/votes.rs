@@ -69,6 +69,14 @@ async fn load(
     }
 }
 
+/// Reads the vote of a store that is not being served.
+pub(crate) async fn stored_vote(
+    store: &dyn JournalStore,
+    volume: VolumeId,
+) -> Result<Vote, BackendError> {
+    Ok(load(store, volume).await?.0)
+}
+
 fn fenced(vote: &Vote) -> HttpError {
     let text = format!("another leader has taken over this store, in epoch {}", vote.epoch());
     HttpError::new(StatusCode::CONFLICT, ErrorKind::Invalid, text)

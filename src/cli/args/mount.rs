@@ -15,7 +15,7 @@ const SHARING: &str = "Several machines";
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, Args)]
 #[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  cairn mount ~/data --volume ~/follower --follow s3://bucket/cairn\n  cairn mount /srv/data --volume /srv/volume --cluster etcd://a,b,c/lab --store /mnt/disk/lab\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, follow=, cluster= (in double quotes if it has commas), role=, store=, writes=forward (makes every node of a cluster writable), create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
+    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  cairn mount ~/data --volume ~/follower --follow s3://bucket/cairn\n  cairn mount /srv/data --volume /srv/volume --cluster etcd://a,b,c/lab --store /mnt/disk/lab\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, follow=, cluster= (in double quotes if it has commas), no_cluster, role=, store=, writes=forward (makes every node of a cluster writable), create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
 )]
 pub(crate) struct Mount {
     /// Directory to mount the volume on. The volume (--volume) is created if it does not exist.
@@ -54,12 +54,17 @@ pub(crate) struct Mount {
     /// The volume to follow, if the backend holds several.
     #[arg(long, value_name = "ID", help_heading = SHARING, requires = "follow")]
     pub volume_id: Option<String>,
-    /// Join a cluster, in which one elected node writes: etcd://HOST:2379,HOST2:2379/NAME.
+    /// Join a cluster, in which one elected node writes: etcd://HOST:2379,HOST2:2379/NAME. The volume
+    /// remembers it with the role, the store and writes=forward, so a mount without it rejoins.
     #[arg(long, value_name = "URL", help_heading = SHARING, conflicts_with = "read_only")]
     pub cluster: Option<String>,
+    /// Mount alone instead of rejoining the volume's cluster. If that still has a leader, the changes
+    /// made here become a conflict.
+    #[arg(long, help_heading = SHARING, conflicts_with = "cluster")]
+    pub no_cluster: bool,
     /// Role in the cluster: master (preferred as the leader), worker (can be elected) or leecher
     /// (only reads) [default: worker].
-    #[arg(long, value_name = "ROLE", help_heading = SHARING, requires = "cluster")]
+    #[arg(long, value_name = "ROLE", help_heading = SHARING)]
     pub role: Option<ClusterRole>,
     /// Keep a full copy of the volume in this directory, and serve it to the other nodes. With three
     /// such nodes, any one may fail.

@@ -115,10 +115,8 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     ));
     checks.push(match &status {
         Ok(_) if !is_mounted && config.backends.iter().any(|spec| node_of(&spec.url).is_some()) => {
-            Check("files").warning(
-                "not checked, because their copies are in the cluster",
-                "mount the volume with --cluster",
-            )
+            Check("files")
+                .warning("not checked, because their copies are in the cluster", "mount the volume")
         }
         Ok(status) => replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::choice::Choice;
 use super::options::Options;
-use super::sharing::{prepare_shared, sharing_of};
+use super::sharing::{followed, prepare_shared, recall_cluster, sharing_of};
 use super::supervision::{mount_through_unit, report_failure};
 use super::warnings::{
     warn_if_not_empty, warn_of_foreign_owner, warn_of_shared_devices, warn_of_too_few_stores,
@@ -99,14 +99,13 @@ fn mount_with_options(
     format: Option<LogFormat>,
     output: &Output,
 ) -> Result<()> {
-    let options = Options::parse(&request.options)?;
+    let mut options = Options::parse(&request.options)?;
     if options.remount {
         return remount(request, &options);
     }
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
-    let sharing = sharing_of(request, &options)?;
     let mode = VolumeMode {
-        read_only: request.read_only || options.read_only || matches!(sharing, Sharing::Follow(_)),
+        read_only: request.read_only || options.read_only || followed(request, &options).is_some(),
         access_times: options.access_times(),
         policy_override: options.policy.join(","),
         ..VolumeMode::default()
@@ -121,8 +120,14 @@ fn mount_with_options(
     if request.must_exist && !options.create && !Identity::exists(&choice.volume) {
         return Err(missing_volume(&choice.volume));
     }
+    if !Identity::exists(&choice.volume) {
+        // A refusal must leave no directory behind.
+        sharing_of(request, &options)?;
+    }
     choice.volume = enter_or_reserve(&choice.volume)?;
     let dir = choice.volume.clone();
+    recall_cluster(&dir, request, &mut options)?;
+    let sharing = sharing_of(request, &options)?;
     if !mode.read_only && Identity::exists(&dir) {
         Transition::Adopting.refuse(&dir)?;
     }
@@ -422,6 +427,9 @@ fn spawn(
     }
     if request.take_over {
         command.arg("--take-over");
+    }
+    if request.no_cluster {
+        command.arg("--no-cluster");
     }
     let sharing = [
         ("--follow", request.follow.clone()),

@@ -40,6 +40,7 @@ pub(crate) struct Options {
     pub take_over: bool,
     pub passthrough: bool,
     pub forwards: bool,
+    pub no_cluster: bool,
     pub nofail: bool,
     pub nonempty: bool,
     pub allow_other: Option<bool>,
@@ -105,6 +106,7 @@ impl Options {
             ("store", Some(dir)) => self.store = Some(dir.trim_matches('"').into()),
             ("role", Some(role)) => self.role = Some(role.parse().map_err(usage)?),
             ("writes", Some("forward")) => self.forwards = true,
+            ("no_cluster" | "no-cluster", None) => self.no_cluster = true,
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
             ("take_over", None) => self.take_over = true,
@@ -129,7 +131,7 @@ impl Options {
             _ if is_ignored(key) => {}
             _ => {
                 return Err(usage(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, store=, writes=forward, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, no_cluster, role=, store=, writes=forward, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
                 )));
             }
         }

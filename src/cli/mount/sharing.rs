@@ -13,15 +13,18 @@ use crate::cli::client::mounts;
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::config::{LocalChange, LocalRole};
 use crate::daemon::Sharing;
-use crate::daemon::cluster::join::{ClusterOptions, Joining};
+use crate::daemon::cluster::join::{
+    ALONE_HINT, ClusterOptions, Joining, has_joined, needs_cluster,
+};
 use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::error::{Result, usage};
+use crate::types::error::{Error, ErrorCode, Result, usage};
 use crate::volume::RecoverOptions;
+use crate::volume::follow::cluster::RememberedCluster;
 use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::identity::Identity;
 use crate::volume::startup::StartOptions;
 
-fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {
+pub(super) fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {
     request.follow.as_ref().or(options.follow.as_ref())
 }
 
@@ -44,6 +47,46 @@ fn store_spec(dir: &Path) -> Result<BackendSpec> {
     let spec = BackendSpec::parse(url.as_str(), &[]).map_err(|error| invalid(&error.reason))?;
     spec.check_parent().map_err(|error| invalid(&error.reason))?;
     Ok(spec)
+}
+
+/// Completes the options of a mount that names no cluster with those that the volume remembers.
+pub(super) fn recall_cluster(dir: &Path, request: &Mount, options: &mut Options) -> Result<()> {
+    let is_alone = request.no_cluster || options.no_cluster;
+    if request.cluster.is_some() || options.cluster.is_some() {
+        if is_alone {
+            return Err(usage("cluster= and no_cluster exclude each other"));
+        }
+        return Ok(());
+    }
+    let only_reads = request.read_only || options.read_only || followed(request, options).is_some();
+    if is_alone || only_reads || !Identity::exists(dir) {
+        return Ok(());
+    }
+
+    let hint = format!("join it with --cluster URL and its other options; {ALONE_HINT}");
+    let remembered = RememberedCluster::load(dir)
+        .map_err(|error| error.after("cannot find the volume's cluster").with_hint(&hint))?;
+    let Some(cluster) = remembered else {
+        if needs_cluster(dir)? {
+            let problem = "the volume is on the stores of a cluster, but does not remember which";
+            return Err(usage(problem).with_hint(hint));
+        }
+        return Ok(());
+    };
+
+    let store = cluster.store.map(|url| BackendSpec::parse(&url, &[])).transpose();
+    let store = store.map_err(usage)?.as_ref().and_then(BackendSpec::path);
+    options.cluster = Some(cluster.url);
+    options.store = options.store.take().or(store);
+    let role = request.role.unwrap_or(*options.role.get_or_insert(cluster.role));
+    options.forwards |= cluster.forwards && role != ClusterRole::Leecher;
+    for flag in cluster.restrictions {
+        let is_given = |word: &String| *word == flag || Some(&**word) == flag.strip_prefix("no");
+        if !options.kernel.iter().any(is_given) {
+            options.kernel.push(flag);
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> {
@@ -94,7 +137,13 @@ pub(super) fn prepare_shared(
         let role = local.role.or((!Identity::exists(dir)).then_some(LocalRole::Cache));
         let joining =
             Joining { dir, options, backends: &request.backends, local, ask: &ask, start };
-        return joining.prepare(|backends| prepare_volume(backends, LocalChange { role, ..local }));
+        let prepared =
+            joining.prepare(|backends| prepare_volume(backends, LocalChange { role, ..local }));
+        // A mistake in the options has its own advice.
+        let is_unreachable = |error: &Error| error.code != ErrorCode::Usage && has_joined(dir);
+        return prepared.map_err(|error| {
+            if is_unreachable(&error) { error.with_hint(ALONE_HINT) } else { error }
+        });
     }
     let followed = followed(request, options);
     if let Some(from) = followed.filter(|_| !Identity::exists(dir)) {

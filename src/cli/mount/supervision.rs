@@ -46,6 +46,8 @@ fn is_plain(request: &Mount) -> bool {
         && request.http.http.is_none()
         && request.follow.is_none()
         && request.cluster.is_none()
+        && !request.no_cluster
+        && request.role.is_none()
         && request.store.is_none()
         && !variables().any(sets_daemon)
 }

@@ -7,13 +7,16 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, or_dash};
 use crate::cli::table::Table;
+use crate::daemon::cluster::url::ClusterUrl;
 use crate::protocol::operations::status::cluster::{
-    ClusterStatus, GetCluster, LeaveCluster, NodeState, PromoteNode,
+    ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode,
 };
 use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::safety::lag_text;
 use crate::types::error::{Error, ErrorCode, Result, usage};
 use crate::types::printable;
+use crate::volume::follow::cluster::RememberedCluster;
+use crate::volume::identity::Lock;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {
@@ -55,7 +58,8 @@ pub(crate) enum ClusterVerb {
     ///
     /// A leader hands over to another node first. The node's mount stays, as a read-only follower of
     /// the backends other than the nodes' stores. A node that is down is only removed from the list.
-    /// Its --store is removed from the volume.
+    /// Its --store is removed from the volume. An unmounted volume only forgets its cluster, so that
+    /// it no longer rejoins.
     #[command(
         after_help = "Examples:\n  cairn cluster leave /srv/data\n  cairn cluster leave /srv/data --node old-server"
     )]
@@ -97,7 +101,15 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
             Ok(())
         }
         ClusterVerb::Leave { target, node } => {
-            let left = open(target)?.call(&LeaveCluster { node }, output)?;
+            let target = open(target)?;
+            if node.is_none()
+                && !Lock::is_held(target.volume())
+                && let Some(cluster) = RememberedCluster::load(target.volume())?
+            {
+                return forget(&target, &cluster, output);
+            }
+
+            let left = target.call(&LeaveCluster { node }, output)?;
             let rest = match (left.had_store, left.is_mounted) {
                 (true, true) => " Its store is no longer used; unmount the node.",
                 (true, false) => " Its store is no longer used.",
@@ -109,6 +121,21 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// Makes an unmounted volume forget its cluster, which may be gone.
+fn forget(target: &Target, cluster: &RememberedCluster, output: &Output) -> Result<()> {
+    let url: ClusterUrl = cluster.url.parse().map_err(usage)?;
+    let node = url.node_name()?;
+    RememberedCluster::forget(target.volume())?;
+
+    let text = format!(
+        "The volume no longer rejoins cluster \"{}\". If that still runs, remove this node on one \
+         of the others: cairn cluster leave --node {node}",
+        url.name
+    );
+    output.sentence(&Left { node, is_mounted: false, had_store: false }, &text);
+    Ok(())
 }
 
 fn first_problem(status: &ClusterStatus) -> Option<String> {

@@ -3,6 +3,7 @@
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
+use crate::daemon::cluster::join::needs_cluster;
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::types::error::{ErrorCode, Result};
 use crate::types::{ByteSize, Suggestion, counted};
@@ -20,7 +21,13 @@ pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Out
     let may_lack_files = rebuilt.as_ref().is_some_and(|rebuilt| rebuilt.may_lack_files);
     let rebuilt = rebuilt.map(|rebuilt| rebuilt.description);
 
-    let report = FsckReport { rebuilt, ..target.call(&request, output)? };
+    // A node repairs its folder without owning the stores of its cluster.
+    let report = if needs_cluster(target.volume())? {
+        target.call_as(Intent::Inspect, &request, output)?
+    } else {
+        target.call(&request, output)?
+    };
+    let report = FsckReport { rebuilt, ..report };
     output.lines(&report, &describe(&report, &target, may_lack_files));
     Ok(())
 }

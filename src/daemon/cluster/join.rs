@@ -1,21 +1,26 @@
 //! Prepares a volume folder before its node joins a cluster.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::directory::{Directory, FOUNDER_LEASE, VolumeRecord};
+use super::directory::{Directory, FOUNDER_LEASE, View, VolumeRecord};
 use super::etcd_members::EtcdError;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use super::store_access::as_guest;
+pub(crate) use super::store_access::reach_stores;
+use crate::backends::journal::vote::InSyncSet;
 use crate::backends::peer::members::{Route, node_of, set_route, url_of};
 use crate::backends::{BackendSpec, open};
 use crate::config::{Config, LocalChange, Settings};
+use crate::node::stored_vote;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown};
 use crate::types::Suggestion;
 use crate::types::error::{Result, busy, failed, usage};
 use crate::volume::backend::keys::{Ask, key_files};
+use crate::volume::follow::cluster::{NODE_FOLDER, RememberedCluster};
 use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::follow::settings::listed_backends;
 use crate::volume::identity::Identity;
@@ -23,14 +28,41 @@ use crate::volume::recovery::existing_volumes;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{RecoverOptions, Volume, VolumeMode};
 
-/// Exists in the folder of a volume that has been mounted in a cluster.
-pub(super) const NODE_FOLDER: &str = "cluster";
+/// The advice for a node that cannot reach its cluster.
+pub(crate) const ALONE_HINT: &str =
+    "if the cluster is gone for good, unmount every node and mount one with --no-cluster";
 
 const FOUNDER_POLL: Duration = Duration::from_millis(200);
+const REGISTRATION_WAIT: Duration = Duration::from_secs(30);
 
 /// Returns whether a volume folder has ever been mounted in a cluster.
 pub(crate) fn has_joined(dir: &Path) -> bool {
     dir.join(NODE_FOLDER).exists()
+}
+
+/// Returns whether a folder has been a cluster's node, and has the nodes' stores among its backends.
+/// Outside the cluster it cannot fence their writer, and would become a second one.
+pub(crate) fn needs_cluster(dir: &Path) -> Result<bool> {
+    if !has_joined(dir) {
+        return Ok(false);
+    }
+    let backends = Settings::load(dir).map_err(usage)?.config.backends;
+    Ok(backends.iter().any(|spec| node_of(&spec.url).is_some()))
+}
+
+/// Fails if changes to an unmounted volume would miss its cluster.
+pub(crate) fn refuse_outside_cluster(dir: &Path) -> Result<()> {
+    if !needs_cluster(dir)? {
+        return Ok(());
+    }
+
+    let mut mount = Suggestion::cairn("mount MOUNTPOINT");
+    if RememberedCluster::load(dir)?.is_none() {
+        mount = mount.words("--cluster URL --store DIR");
+    }
+    Err(usage("the volume is not mounted, and its cluster would not get this change").with_hint(
+        format!("run this on a mounted node, or rejoin first with {}; {ALONE_HINT}", mount.on(dir)),
+    ))
 }
 
 /// A node that is about to join.
@@ -65,13 +97,22 @@ impl Joining<'_> {
                 if !Identity::exists(dir) {
                     self.load(volume)?;
                 }
-                check_volume(&view, name, Identity::load(dir)?.id)?;
+                check_volume(&view, name, Identity::load(dir)?.id, was_member)?;
+                self.convert_store()?;
                 self.add_missed_backends(volume)?;
                 return set_credentials(dir, self.backends);
             }
             if was_member {
                 // etcd has lost its data. The next leader registers the volume again.
+                self.convert_store()?;
                 return set_credentials(dir, self.backends);
+            }
+            // A leader that has just been elected is about to register its volume.
+            if view.leader.is_some()
+                && start.elapsed() < REGISTRATION_WAIT
+                && !Shutdown::default().wait(FOUNDER_POLL)
+            {
+                continue;
             }
             if self.options.role == ClusterRole::Leecher
                 || (self.backends.is_empty()
@@ -100,29 +141,77 @@ impl Joining<'_> {
                 )));
             }
         };
-        let node = self.options.node_name()?;
-        let found = || {
-            self.refuse_second_volume()?;
-            let mut backends = self.backends.to_vec();
-            if let Some(store) = &self.options.store {
-                let domain = [("domain".to_owned(), format!("cairn:{node}"))].into();
-                let store = store.with(&domain).map_err(usage)?;
-                set_route(&node, Some(Route::Direct(open(&store, true).map_err(failed)?)));
-                backends.push(url_of(&node));
-            }
-            prepare_volume(&backends)?;
-            let volume = self.publish()?;
-            if bridge.block_on(directory.set_volume(&view, &volume))? {
-                return Ok(());
-            }
-            check_volume(&bridge.block_on(directory.read())?, name, volume.id)
-        };
-        let result = found();
-        set_route(&node, None);
+        let result = self.found(&directory, &bridge, &view, prepare_volume);
+        set_route(&self.options.url.node_name()?, None);
         if let Err(error) = bridge.block_on(directory.etcd.revoke(reservation)) {
             tracing::debug!(%error, "cannot end the reservation; it will expire");
         }
         result
+    }
+
+    /// Prepares the volume of the cluster's first node, and registers it.
+    fn found(
+        &self,
+        directory: &Directory,
+        bridge: &Bridge,
+        view: &View,
+        prepare_volume: impl FnOnce(&[String]) -> Result<()>,
+    ) -> Result<()> {
+        self.refuse_second_volume()?;
+        let node = self.options.url.node_name()?;
+        let mut backends = self.backends.to_vec();
+        let mut own_store = None;
+        if let Some(store) = &self.options.store {
+            let domain = [("domain".to_owned(), format!("cairn:{node}"))].into();
+            let store = open(&store.with(&domain).map_err(usage)?, true).map_err(failed)?;
+            set_route(&node, Some(Route::Direct(Arc::clone(&store))));
+            backends.push(url_of(&node));
+            own_store = Some(store);
+        }
+
+        let unconverted = self.convert_store()?;
+        let published = prepare_volume(&backends).and_then(|()| self.publish());
+        if let (Err(_), Some(specs)) = (&published, unconverted) {
+            Config::set_backends(self.dir, &specs).map_err(failed)?;
+        }
+        let volume = published?;
+
+        // A recovered store still names the voters of its former cluster, which have no say in this
+        // one. An empty set of a later epoch ends their voting, as a forced promotion does.
+        if let Some(journal) = own_store.as_ref().and_then(|store| store.journal()) {
+            let vote = bridge.block_on(stored_vote(journal, volume.id)).map_err(failed)?;
+            let ended = InSyncSet { epoch: vote.epoch() + 1, ..InSyncSet::default() };
+            if vote.in_sync.is_some() && !bridge.block_on(directory.set_in_sync(view, &ended))? {
+                return Err(busy("another node has just been elected; mount again"));
+            }
+        }
+
+        if bridge.block_on(directory.set_volume(view, &volume))? {
+            return Ok(());
+        }
+        let view = bridge.block_on(directory.read())?;
+        check_volume(&view, &self.options.url.name, volume.id, false)
+    }
+
+    /// Turns the directory backend at `--store`, which a recovery leaves, into this node's store. The
+    /// other nodes would look for that path on their own disks. Returns the previous backends if it did.
+    fn convert_store(&self) -> Result<Option<Vec<BackendSpec>>> {
+        let Some(store) = self.options.store.as_ref().filter(|_| Identity::exists(self.dir)) else {
+            return Ok(None);
+        };
+        let served = url_of(&self.options.url.node_name()?);
+        let served = BackendSpec::parse(&served, &[]).map_err(usage)?;
+        let before = Settings::load(self.dir).map_err(usage)?.config.backends;
+        if before.iter().any(|spec| spec.is_same_place(&served)) {
+            return Ok(None);
+        }
+
+        let mut specs = before.clone();
+        let is_store = |spec: &&mut BackendSpec| spec.is_same_place(store) && !spec.is_encrypted();
+        let Some(spec) = specs.iter_mut().find(is_store) else { return Ok(None) };
+        *spec = spec.moved_to(&served);
+        Config::set_backends(self.dir, &specs).map_err(failed)?;
+        Ok(Some(before))
     }
 
     /// Accepts the credentials of a backend that was added while this node was down.

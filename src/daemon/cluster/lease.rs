@@ -21,16 +21,35 @@ const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 const DISCOVERY_INTERVAL: Duration = Duration::from_mins(1);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Fails if the cluster of `view` serves a volume other than `volume`.
-pub(super) fn check_volume(view: &View, cluster: &str, volume: VolumeId) -> Result<()> {
-    match view.volume.as_ref().filter(|theirs| theirs.id != volume) {
-        Some(theirs) => Err(usage(format!(
-            "cluster \"{cluster}\" serves volume {}, but this folder holds volume {volume}\n\
-             hint: join with a new folder (--volume), or choose another name for the cluster",
-            theirs.id
-        ))),
-        None => Ok(()),
-    }
+/// Fails if the cluster of `view` serves a volume other than `volume`. If the folder `was_member`, it
+/// may have the cluster's only files.
+pub(super) fn check_volume(
+    view: &View,
+    cluster: &str,
+    volume: VolumeId,
+    was_member: bool,
+) -> Result<()> {
+    let Some(theirs) = view.volume.as_ref().filter(|theirs| theirs.id != volume) else {
+        return Ok(());
+    };
+
+    let hint = if was_member {
+        format!(
+            "keep this folder and its store. If etcd has lost its data and a new machine has created \
+             that volume, unmount that machine, move its volume directory and store away, run \
+             `etcdctl del --prefix /cairn/{cluster}/`, and mount here first; otherwise check the \
+             cluster's name"
+        )
+    } else {
+        "if this folder has the cluster's files, start a cluster under another name with it; \
+         otherwise join with a new folder (--volume)"
+            .to_owned()
+    };
+    let problem = format!(
+        "cluster \"{cluster}\" serves volume {}, but this folder holds volume {volume}",
+        theirs.id
+    );
+    Err(usage(problem).with_hint(hint))
 }
 
 impl Node {
@@ -45,7 +64,7 @@ impl Node {
     pub(super) async fn register(&self) -> Result<()> {
         let (directory, member) = (&self.directory, self.member()?);
         let mut view = self.refresh().await?;
-        check_volume(&view, &self.options.url.name, self.volume)?;
+        check_volume(&view, &self.options.url.name, self.volume, true)?;
         if let Some((other, lease)) = view.members.get(&self.id).zip(view.lease_of(&self.id)) {
             if other.folder != member.folder {
                 return Err(usage(format!(

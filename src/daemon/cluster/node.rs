@@ -1,6 +1,7 @@
 //! [`Node`]: what this process knows about its cluster and its own part in it.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -13,16 +14,20 @@ use super::etcd_members::EtcdError;
 use super::exposure::Exposure;
 use super::peer::client::Peer;
 use super::store_access::StoreAccess;
-use super::url::{ClusterUrl, check_name};
+use super::url::ClusterUrl;
 use crate::backends::BackendSpec;
 use crate::node::auth::credentials::{digests_match, token_digest};
 use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
-use crate::replication::{Checkpointer, Host};
+use crate::replication::Checkpointer;
 use crate::runtime::{Bridge, Shutdown};
 use crate::telemetry::metrics;
 use crate::types::VolumeId;
 use crate::types::error::{Error, Result, busy, failed, usage};
 use crate::volume::Volume;
+use crate::volume::follow::cluster::RememberedCluster;
+
+const LINK_WAIT: Duration = Duration::from_secs(10);
+const LINK_POLL: Duration = Duration::from_millis(20);
 
 /// The cluster that a mount joins.
 #[derive(Debug, Clone)]
@@ -33,14 +38,6 @@ pub(crate) struct ClusterOptions {
     pub store: Option<BackendSpec>,
     /// The mount option `writes=forward`.
     pub forwards: bool,
-}
-
-impl ClusterOptions {
-    pub(super) fn node_name(&self) -> Result<String> {
-        let name =
-            self.url.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
-        name.map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))
-    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +68,8 @@ pub(crate) struct Node {
     pub(super) options: ClusterOptions,
     pub(super) id: String,
     pub(super) volume: VolumeId,
+    /// The volume's folder.
+    dir: PathBuf,
     /// A runtime apart from the volume's, so that uploads cannot delay the lease.
     pub(super) bridge: Bridge,
     pub(super) directory: Directory,
@@ -88,6 +87,8 @@ pub(crate) struct Node {
     pub(super) conflict: Mutex<Option<String>>,
     /// Why no other node could replace this leader, as of the last check.
     pub(super) successor_problem: Mutex<Option<String>>,
+    /// With `writes=forward`, tells whether the mount is linked to a leader.
+    pub(super) is_mount_linked: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     has_left: AtomicBool,
     pub(super) stop: Shutdown,
 }
@@ -95,8 +96,9 @@ pub(crate) struct Node {
 impl Node {
     pub(super) fn new(options: ClusterOptions, volume: &Volume) -> Result<Self> {
         Ok(Self {
-            id: options.node_name()?,
+            id: options.url.node_name()?,
             volume: volume.identity.id,
+            dir: volume.dir.clone(),
             exposure: Exposure::new(&options.url, &volume.dir),
             bridge: Bridge::start(2).map_err(failed)?,
             directory: Directory::new(&options.url).map_err(usage)?,
@@ -109,6 +111,7 @@ impl Node {
             term: Mutex::default(),
             conflict: Mutex::default(),
             successor_problem: Mutex::default(),
+            is_mount_linked: OnceLock::new(),
             has_left: AtomicBool::new(false),
             stop: Shutdown::default(),
             options,
@@ -259,12 +262,27 @@ impl Node {
 
     pub(super) fn set_left(&self) {
         self.has_left.store(true, Ordering::Release);
+        if let Err(error) = RememberedCluster::forget(&self.dir) {
+            tracing::error!(%error, "cannot forget the cluster, so the next mount rejoins it");
+        }
     }
 
     /// Sleeps, and fails once the daemon stops.
     pub(super) fn pause(&self, time: Duration) -> Result<()> {
         if self.stop.wait(time) {
             return Err(busy("the volume is being unmounted"));
+        }
+        Ok(())
+    }
+
+    /// Waits briefly until a mount with `writes=forward` takes writes. One that had no leader stays
+    /// read-only for a moment after an election.
+    pub(crate) fn await_mount_link(&self) -> Result<()> {
+        let start = Instant::now();
+        while self.is_mount_linked.get().is_some_and(|is_linked| !is_linked())
+            && start.elapsed() < LINK_WAIT
+        {
+            self.pause(LINK_POLL)?;
         }
         Ok(())
     }

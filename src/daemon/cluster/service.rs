@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::directory::Member;
 use super::elector::Elector;
-use super::join::NODE_FOLDER;
+use super::join::ALONE_HINT;
 use super::mount_link::MountLink;
 use super::node::{ClusterOptions, Node};
 use super::peer::server::router;
@@ -26,6 +26,7 @@ use crate::runtime::{Worker, replace_file};
 use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::vfs::ActiveVfs;
 use crate::vfs::forward::ForwardingVfs;
+use crate::volume::follow::cluster::NODE_FOLDER;
 
 /// How long a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -52,9 +53,9 @@ fn address_towards(url: &ClusterUrl) -> Result<SocketAddr> {
     let members = url.endpoints.iter().flat_map(|one| one.socket_addrs(|| None)).flatten();
     let own = members.filter_map(route).min_by_key(|address| address.ip().is_loopback());
     own.map(|address| SocketAddr::new(address.ip(), 0)).ok_or_else(|| {
-        failed(
-            "there is no route to etcd\nhint: check the host names, or set peer=IP:PORT in the URL",
-        )
+        failed("there is no route to etcd").with_hint(format!(
+            "check the host names, or set peer=IP:PORT in the URL; {ALONE_HINT}"
+        ))
     })
 }
 
@@ -125,6 +126,10 @@ impl ClusterService {
         let volume = state.volume()?;
         let node = Arc::new(Node::new(options.clone(), &volume)?);
         let mount = options.forwards.then(|| MountLink::new(&node, active)).transpose()?;
+        if let Some(mount) = mount.as_ref().map(Arc::downgrade) {
+            let is_linked = move || mount.upgrade().is_none_or(|mount| mount.is_linked());
+            node.is_mount_linked.get_or_init(|| Box::new(is_linked));
+        }
         let weak = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
         let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak));
         let service = Self { elector, mount: Mutex::new(mount) };
@@ -268,6 +273,9 @@ impl ClusterService {
                         "follows node \"{leader}\", and {access}{}",
                         warning.unwrap_or_default()
                     );
+                }
+                (_, _, Some(cause)) if node.valid_lease().is_none() => {
+                    break format!("is read-only for now: {cause}; {ALONE_HINT}");
                 }
                 (_, _, Some(cause)) => break format!("is read-only for now: {cause}"),
                 _ if is_alone || start.elapsed() >= SETTLE_TIMEOUT => {

@@ -1,24 +1,49 @@
 //! The credentials and routes with which the nodes reach each other's stores.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use reqwest::header::HeaderValue;
+use tokio::task::JoinHandle;
+use uuid::Uuid;
 
 use super::directory::{Directory, Member, View};
+use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
-use crate::backends::peer::members::{Route, set_route};
+use crate::backends::peer::members::{Route, clear_routes, node_of, set_route};
 use crate::backends::{BackendSpec, http_client, open};
+use crate::config::Settings;
 use crate::node::auth::credentials::{digests_match, token_digest};
 use crate::runtime::{Bridge, Shutdown, in_parallel};
 use crate::types::Secret;
 use crate::types::error::{Result, busy, failed, usage};
+use crate::volume::follow::cluster::RememberedCluster;
 
-const GUEST_LEASE: Duration = Duration::from_secs(30);
+const GUEST_LEASE: Duration = Duration::from_mins(1);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a reader waits for the stores of the nodes that etcd lists as running.
+const ADMISSION_WAIT: Duration = Duration::from_secs(3);
 /// How long a new node waits for a store, because the machines may all be starting.
 const GUEST_PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The owner of the routes that [`reach_stores`] has set last.
+static READER: Mutex<Option<Reader>> = Mutex::new(None);
+
+struct Reader {
+    /// `None` if etcd was unreachable.
+    guest: Option<Guest>,
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.guest = None;
+        clear_routes();
+    }
+}
 
 pub(super) struct StoreAccess {
     pub authorization: HeaderValue,
@@ -69,6 +94,94 @@ impl StoreAccess {
     }
 }
 
+/// Access to the nodes' stores for a process that is no member. It keeps the routes current.
+struct Guest {
+    access: Arc<StoreAccess>,
+    directory: Arc<Directory>,
+    renewal: JoinHandle<()>,
+    bridge: Bridge,
+}
+
+/// Admits a token for a while. Returns the lease of that.
+async fn admit(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdError> {
+    let lease = directory.etcd.grant(GUEST_LEASE).await?;
+    directory.add_guest(&access.token_digest, lease).await?;
+    Ok(lease)
+}
+
+/// Renews a guest's admission and its routes. Returns its lease, which is new if the old one has expired.
+async fn renew(directory: &Directory, access: &StoreAccess, lease: i64) -> Result<i64, EtcdError> {
+    access.update(&directory.read().await?, "");
+    if directory.etcd.keep_alive(lease).await? { Ok(lease) } else { admit(directory, access).await }
+}
+
+impl Guest {
+    fn enter(url: &ClusterUrl) -> Result<Self> {
+        let access = Arc::new(StoreAccess::new()?);
+        let directory = Arc::new(Directory::new(url).map_err(usage)?);
+        let bridge = Bridge::start(1).map_err(failed)?;
+        let mut lease = bridge.block_on(admit(&directory, &access))?;
+
+        let renewal = bridge.spawn({
+            let access = Arc::clone(&access);
+            let directory = Arc::clone(&directory);
+            async move {
+                loop {
+                    tokio::time::sleep(RENEWAL_INTERVAL).await;
+                    match renew(&directory, &access, lease).await {
+                        Ok(renewed) => lease = renewed,
+                        Err(error) => {
+                            tracing::debug!(%error, "cannot renew the access to the stores; retrying");
+                        }
+                    }
+                }
+            }
+        });
+        Ok(Self { access, directory, renewal, bridge })
+    }
+
+    /// Reads the members, and sets the routes to their stores.
+    fn refresh(&self) -> Result<View> {
+        let view = self.bridge.block_on(self.directory.read())?;
+        self.access.update(&view, "");
+        Ok(view)
+    }
+
+    /// Waits briefly until the running nodes among `stores` have learned of this guest.
+    fn await_admission(&self, stores: &[BackendSpec]) -> Result<View> {
+        let view = self.refresh()?;
+        let mut waiting = stores.to_vec();
+        waiting.retain(|spec| node_of(&spec.url).is_some_and(|node| is_served(&view, node)));
+
+        let start = Instant::now();
+        loop {
+            let mut opened = in_parallel(&waiting, store_id).into_iter();
+            waiting.retain(|_| opened.next().flatten().is_none());
+            if waiting.is_empty()
+                || start.elapsed() >= ADMISSION_WAIT
+                || Shutdown::default().wait(RETRY_DELAY)
+            {
+                return Ok(view);
+            }
+        }
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.renewal.abort();
+    }
+}
+
+fn is_served(view: &View, node: &str) -> bool {
+    view.members.get(node).is_some_and(|member| member.has_store)
+}
+
+/// Returns the id of a store that responds.
+fn store_id(spec: &BackendSpec) -> Option<Uuid> {
+    open(&spec.read_only(), false).ok()?.id()
+}
+
 /// Runs `load` with access to the nodes' `stores`, for a node that is no member yet. It gets one that
 /// responds.
 pub(super) fn as_guest(
@@ -76,39 +189,60 @@ pub(super) fn as_guest(
     stores: &[BackendSpec],
     load: impl FnOnce(&BackendSpec) -> Result<()>,
 ) -> Result<()> {
-    let access = StoreAccess::new()?;
-    let directory = Directory::new(url).map_err(usage)?;
-    let bridge = Bridge::start(1).map_err(failed)?;
-    let lease = bridge.block_on(directory.etcd.grant(GUEST_LEASE + GUEST_PATIENCE))?;
-    bridge.block_on(directory.add_guest(&access.token_digest, lease))?;
+    let guest = Guest::enter(url)?;
     let start = Instant::now();
-    let (store, view) = loop {
-        let view = bridge.block_on(directory.read())?;
-        access.update(&view, "");
-        let opened = in_parallel(stores, |spec| open(&spec.read_only(), false).ok()?.id());
+    let store = loop {
+        let view = guest.refresh()?;
+        let opened = in_parallel(stores, store_id);
         let set = view.in_sync.as_ref().filter(|set| !set.voters.is_empty());
         let found = stores
             .iter()
             .zip(opened)
             .find(|(_, id)| id.is_some_and(|id| set.is_none_or(|set| set.members.contains(&id))));
         if let Some((store, _)) = found {
-            break (store, view);
+            break store;
         }
         if start.elapsed() >= GUEST_PATIENCE || Shutdown::default().wait(RETRY_DELAY) {
             return Err(busy(format!("no store that has the volume of cluster \"{}\" responds", url.name))
                 .with_hint("mount one of its nodes first, and check that this machine reaches their peer= addresses"));
         }
     };
-    let renewal = bridge.spawn(async move {
-        loop {
-            if let Err(error) = directory.etcd.keep_alive(lease).await {
-                tracing::debug!(%error, "cannot renew the access to the stores; retrying");
-            }
-            tokio::time::sleep(GUEST_LEASE / 3).await;
-        }
-    });
+
     let loaded = load(store);
-    renewal.abort();
-    view.members.keys().for_each(|id| set_route(id, None));
+    drop(guest);
+    clear_routes();
     loaded
+}
+
+/// Lets this process read the stores of the cluster that the folder `dir` remembers: those of the
+/// running nodes, and this machine's own from its disk. It is for sessions that write to no backend,
+/// in a process that is no node. A store that it cannot reach stays an unreachable backend.
+pub(crate) fn reach_stores(dir: &Path) {
+    let mut reader = READER.lock();
+    *reader = None;
+    if let Err(error) = add_routes(dir, &mut reader) {
+        tracing::debug!(%error, "cannot reach every store of the cluster");
+    }
+}
+
+fn add_routes(dir: &Path, reader: &mut Option<Reader>) -> Result<()> {
+    let Some(cluster) = RememberedCluster::load(dir)? else { return Ok(()) };
+    let mut stores = Settings::load(dir).map_err(usage)?.config.backends;
+    stores.retain(|spec| node_of(&spec.url).is_some());
+    if stores.is_empty() {
+        return Ok(());
+    }
+
+    let url: ClusterUrl = cluster.url.parse().map_err(usage)?;
+    let node = url.node_name()?;
+    let reader = reader.insert(Reader { guest: None });
+    let view =
+        Guest::enter(&url).and_then(|guest| reader.guest.insert(guest).await_admission(&stores));
+    if let Some(store) = &cluster.store
+        && !view.as_ref().is_ok_and(|view| is_served(view, &node))
+    {
+        let store = BackendSpec::parse(store, &[]).map_err(usage)?.read_only();
+        set_route(&node, Some(Route::Direct(open(&store, false).map_err(failed)?)));
+    }
+    view.map(drop)
 }

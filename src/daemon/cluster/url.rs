@@ -8,6 +8,7 @@ use std::time::Duration;
 use url::Url;
 
 use crate::backends::http_client;
+use crate::replication::Host;
 use crate::runtime::SecretSource;
 use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_seconds;
@@ -23,6 +24,8 @@ const CREDENTIALS: &str = "USER:PASSWORD";
 
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterUrl {
+    /// As the user wrote it.
+    pub text: String,
     /// The base URL of each etcd member.
     pub endpoints: Vec<Url>,
     pub name: String,
@@ -35,6 +38,13 @@ pub(crate) struct ClusterUrl {
     /// Where this node listens for the others.
     pub peer: Option<SocketAddr>,
     pub lease: Duration,
+}
+
+impl ClusterUrl {
+    pub fn node_name(&self) -> Result<String> {
+        let name = self.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
+        name.map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))
+    }
 }
 
 /// Checks the name of a cluster or a node, which is part of etcd keys.
@@ -103,6 +113,7 @@ impl FromStr for ClusterUrl {
         let (hosts, name) = rest.trim_end_matches('/').split_once('/').ok_or_else(unnamed)?;
         let endpoints = hosts.split(',').map(|host| endpoint(scheme, host.trim()));
         let mut url = Self {
+            text: text.to_owned(),
             endpoints: endpoints.collect::<Result<_, _>>()?,
             name: check_name("cluster", name)?,
             ca: None,

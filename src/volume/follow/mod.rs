@@ -4,6 +4,7 @@
 //! writer's policies and backends. A cluster's node changes its role by starting a new session on the
 //! open tree; `handover` prepares and ends the old one.
 
+pub(crate) mod cluster;
 pub(crate) mod create;
 pub(crate) mod election;
 pub(crate) mod handover;

@@ -49,7 +49,7 @@ impl Endpoint {
 #[derive(Clone)]
 pub(crate) enum Route {
     Served(Endpoint),
-    /// This machine's own store, while it creates the volume and serves nothing yet.
+    /// This machine's own store, while no mount serves it.
     Direct(Arc<dyn Backend>),
 }
 
@@ -58,6 +58,10 @@ pub(crate) fn set_route(node: &str, route: Option<Route>) {
         Some(route) => ROUTES.write().insert(node.to_owned(), route),
         None => ROUTES.write().remove(node),
     };
+}
+
+pub(crate) fn clear_routes() {
+    ROUTES.write().clear();
 }
 
 pub(super) fn route(node: &str) -> Result<Route, BackendError> {
