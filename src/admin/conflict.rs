@@ -4,13 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::restore_points::other_tree::replace_tree;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::merge::Evidence;
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
 use crate::protocol::operations::conflict::{
-    Checkout, CheckoutConflict, CompareConflict, Comparison, Conflicts, Difference, DifferingPath,
-    DiscardConflict, KeptSide, ListConflicts, Resolution,
+    AdoptConflict, Checkout, CheckoutConflict, CompareConflict, Comparison, Conflicts, Difference,
+    DifferingPath, DiscardConflict, KeptSide, ListConflicts, Resolution,
 };
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::error::{Result, busy, failed, not_found};
@@ -18,6 +19,7 @@ use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
 use crate::volume::VolumeMode;
 use crate::volume::conflicts::{copy_checkpoint, find};
 use crate::volume::create::{prepare_folder, write_settings};
+use crate::volume::follow::cluster::RememberedCluster;
 use crate::volume::identity::Lock;
 use crate::volume::lookup::split_path;
 use crate::volume::rebuild::new_namespace;
@@ -36,6 +38,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<CompareConflict>(),
     register::<CheckoutConflict>(),
     register::<DiscardConflict>(),
+    register::<AdoptConflict>(),
 ];
 
 impl Operation for ListConflicts {
@@ -67,17 +70,50 @@ impl Operation for DiscardConflict {
     }
 }
 
-/// Resolves a conflict by discarding the other side.
-pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
-    let conflict = find(&volume.checkpointer.diverged_heads(), id)?;
-    if let Some(refusal) = volume.registry.write_refusal() {
-        return Err(busy(format!("cannot resolve: {refusal}")));
+/// The other side arrives as ordinary changes, which a cluster's nodes follow. It stays a conflict
+/// until the backends have them, so an interrupted run can be repeated.
+impl Operation for AdoptConflict {
+    fn run(self, context: Context<'_>) -> Result<Resolution> {
+        let volume = context.volume;
+        let conflict = find_resolvable(volume, self.id.as_ref())?;
+        let mode = VolumeMode { read_only: true, ..VolumeMode::default() };
+        let dir = checkout(volume, &conflict)?;
+        let theirs = Volume::start(&dir, &mode, &StartOptions::new(Intent::Inspect))?;
+
+        let replaced = replace_tree(context, &theirs);
+        theirs.close()?;
+        replaced.map_err(|error| {
+            error.after("the conflict remains, and only some files may have been replaced")
+        })?;
+        discard(volume, conflict, KeptSide::Theirs)
     }
+}
+
+fn find_resolvable(volume: &Volume, id: Option<&String>) -> Result<Conflict> {
+    let conflict = find(&volume.checkpointer.diverged_heads(), id)?;
+    match volume.registry.write_refusal() {
+        Some(refusal) => Err(busy(format!("cannot resolve: {refusal}"))),
+        None => Ok(conflict),
+    }
+}
+
+/// Ends a conflict. The tree has the files of the side `kept`.
+fn discard(volume: &Volume, conflict: Conflict, kept: KeptSide) -> Result<Resolution> {
     remove_checkout(&volume.dir, &conflict.id)?;
     volume.checkpointer.discard(&conflict).map_err(failed)?;
-    let detail = format!("conflict {} resolved; kept this side", conflict.id);
+
+    let side = match kept {
+        KeptSide::Mine => "this",
+        KeptSide::Theirs => "the other",
+    };
+    let detail = format!("conflict {} resolved; kept {side} side", conflict.id);
     record_event(volume, EventKind::Recover, "volume", &detail);
-    Ok(Resolution { id: conflict.id, kept: KeptSide::Mine })
+    Ok(Resolution { id: conflict.id, kept })
+}
+
+/// Resolves a conflict by discarding the other side.
+pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
+    discard(volume, find_resolvable(volume, id)?, KeptSide::Mine)
 }
 
 /// Resolves a conflict by replacing the tree of an unmounted volume with the other side.
@@ -135,6 +171,8 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     write_settings(&dir, &specs, &recovered.policy, &recovered.definitions)?;
     let cache = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(BROWSE_CACHE) };
     complete_folder(&dir, lock, &recovered, &cache)?;
+    // Its mount is another process, which must find the nodes' stores.
+    RememberedCluster::load(&volume.dir)?.map_or(Ok(()), |cluster| cluster.save(&dir))?;
     Ok(dir)
 }
 

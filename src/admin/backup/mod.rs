@@ -12,4 +12,5 @@ pub(crate) mod log;
 pub(crate) mod remote;
 pub(crate) mod target;
 pub(crate) mod transfer;
+pub(crate) mod tree_copy;
 mod unreadable;

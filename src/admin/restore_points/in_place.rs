@@ -60,12 +60,17 @@ fn has_same_attributes(old: &TreeNode, new: &TreeNode) -> bool {
     old.has_attributes_of(new) || old.without_flags().has_attributes_of(&new.without_flags())
 }
 
+/// Copies an inode, and everything below it, to a new name in a directory.
+type CopyTree<'c> = &'c mut dyn FnMut(Ino, Ino, &Name) -> Result<()>;
+
 /// One restore in place.
 pub(super) struct InPlace<'r, 'v> {
     pub volume: &'r Volume,
     pub editor: &'r NameEditor,
     /// The earlier tree.
     pub view: &'r TreeView<'v>,
+    /// Makes the copies if `view` is of another volume, whose contents this one cannot refer to.
+    pub other_volume: Option<CopyTree<'r>>,
     /// Remove the names that the earlier tree lacks.
     pub deletes: bool,
     pub restoration: &'r mut Restoration,
@@ -254,6 +259,10 @@ impl InPlace<'_, '_> {
 
     /// Copies `old` and everything below it to `name`, beside `entry`.
     fn copy(&mut self, old: &TreeNode, entry: &EntryPath, name: &Name) -> Result<()> {
+        if let Some(copy) = &mut self.other_volume {
+            return copy(old.ino, entry.parent, name);
+        }
+
         let (before, progress) = (self.report.files, &mut self.progress);
         let mut on_page = |counts: &TreeCounts| {
             progress(before + counts.files).map_err(|error| std::io::Error::other(error).into())

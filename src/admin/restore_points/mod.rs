@@ -5,6 +5,7 @@ pub(crate) mod deleted;
 pub(crate) mod diff;
 mod in_place;
 mod last_state;
+pub(crate) mod other_tree;
 pub(crate) mod preview;
 pub(crate) mod restore;
 pub(super) mod select;

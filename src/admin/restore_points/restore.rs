@@ -198,7 +198,7 @@ pub(crate) fn create_directory(
 }
 
 /// Returns the name of a restore point that has the current tree.
-fn point_of_now(volume: &Volume) -> Result<String> {
+pub(super) fn point_of_now(volume: &Volume) -> Result<String> {
     if volume.vfs.restore_points.unchanged_state().map_err(failed)?.is_some()
         && let Some(newest) = volume.namespace.points.list().all.last()
     {
@@ -266,6 +266,7 @@ impl Operation for RestorePath {
                 volume,
                 editor: &editor,
                 view: &view,
+                other_volume: None,
                 deletes: self.delete,
                 restoration: &mut restoration,
                 report: &mut report,

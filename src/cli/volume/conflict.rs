@@ -10,9 +10,12 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
+use crate::daemon::cluster::join::refuse_outside_cluster;
 use crate::protocol::operations::conflict::{
-    CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict, ListConflicts,
+    AdoptConflict, CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
+    ListConflicts,
 };
+use crate::protocol::operations::status::cluster::GetCluster;
 use crate::protocol::operations::status::safety::ConflictSummary;
 use crate::types::error::{Result, busy};
 use crate::types::input::time::local_time;
@@ -48,7 +51,7 @@ pub(crate) enum ConflictVerb {
     },
     /// Keep one side. Garbage collection later deletes what only the other side has.
     #[command(
-        after_help = "Examples:\n  cairn conflict resolve ~/data --keep mine\n  cairn conflict resolve --volume ~/volume --keep theirs     (unmount first)"
+        after_help = "Examples:\n  cairn conflict resolve ~/data --keep mine\n  cairn conflict resolve --volume ~/volume --keep theirs     (unmount first, except in a cluster)"
     )]
     Resolve {
         #[command(flatten)]
@@ -100,14 +103,20 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
             let target = find(target)?;
             let resolution = match keep {
                 Side::Mine => target.call(&DiscardConflict { id }, output)?,
-                Side::Theirs if Lock::is_held(target.volume()) => {
+                Side::Theirs if !Lock::is_held(target.volume()) => {
+                    refuse_outside_cluster(target.volume())?;
+                    keep_theirs(target.volume(), id.as_ref())?
+                }
+                Side::Theirs if is_in_cluster(&target, output) => {
+                    target.call(&AdoptConflict { id }, output)?
+                }
+                Side::Theirs => {
                     return Err(busy(format!(
                         "cannot replace the files of a mounted volume\nhint: unmount it, then run \
                          this command with --volume {}",
                         target.volume().display()
                     )));
                 }
-                Side::Theirs => keep_theirs(target.volume(), id.as_ref())?,
             };
             let kept = match keep {
                 Side::Mine => "kept this volume's files",
@@ -117,6 +126,10 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn is_in_cluster(target: &Target, output: &Output) -> bool {
+    matches!(target.call(&GetCluster {}, output), Ok(Some(_)))
 }
 
 fn table(conflicts: &[ConflictSummary]) -> Vec<String> {

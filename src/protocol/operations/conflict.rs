@@ -41,6 +41,16 @@ pub(crate) struct DiscardConflict {
 
 request!(DiscardConflict, "conflict.discard", Resolution);
 
+/// Resolves a conflict by copying the other side's files over those of a mounted volume.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AdoptConflict {
+    /// Id of the conflict. May be omitted if there is only one.
+    pub id: Option<String>,
+}
+
+request!(AdoptConflict, "conflict.adopt", Resolution);
+
 /// How a path differs between the two sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -1,0 +1,170 @@
+//! Copies a part of another open volume's tree into this volume. Every file keeps its CID.
+
+use std::collections::HashMap;
+
+use super::intake::{Intake, Role};
+use super::interruption::Interruption;
+use crate::content::ContentError;
+use crate::metadata::{
+    Compared, Comparison, NewNode, SetAttributes, TreeNode, TreeView, overriding_flags,
+};
+use crate::types::error::{Result, damaged, failed};
+use crate::types::{Cid, Ino, Name, acl, printable_path};
+use crate::vfs::Making;
+use crate::volume::Volume;
+
+/// The source has no eviction thread, so its cache is trimmed after this much data.
+const EVICTION_BYTES: u64 = 256 << 20;
+
+pub(crate) struct TreeCopy<'c> {
+    volume: &'c Volume,
+    source: &'c Volume,
+    view: &'c TreeView<'c>,
+    interruption: &'c Interruption,
+    /// The copy of each inode that has several names.
+    links: HashMap<Ino, Ino>,
+    bytes_since_eviction: u64,
+}
+
+fn attributes_of(node: &TreeNode) -> SetAttributes {
+    let inode = &node.inode;
+    SetAttributes {
+        mode: Some(inode.mode),
+        uid: Some(inode.uid),
+        gid: Some(inode.gid),
+        atime: Some(inode.atime),
+        mtime: Some(inode.mtime),
+        ..SetAttributes::default()
+    }
+}
+
+impl<'c> TreeCopy<'c> {
+    /// `view` is the tree of `source`.
+    pub fn new(
+        volume: &'c Volume,
+        source: &'c Volume,
+        view: &'c TreeView<'c>,
+        interruption: &'c Interruption,
+    ) -> Self {
+        Self { volume, source, view, interruption, links: HashMap::new(), bytes_since_eviction: 0 }
+    }
+
+    /// Copies the inode `top`, and everything below it, to the new entry `name` of `parent`.
+    pub fn copy(&mut self, top: Ino, parent: Ino, name: &Name) -> Result<()> {
+        let volume = self.volume;
+        let making = volume.vfs.begin_making(parent, name);
+        let mut intake = Intake::new(volume, &making, self.interruption);
+        let mut walk =
+            Comparison::new((self.view, Some(top)), (self.view, None)).map_err(failed)?;
+        let mut directories = Vec::new();
+
+        while let Some(step) = walk.step().map_err(failed)? {
+            self.interruption.stop("the copy")?;
+            match step {
+                Compared::Entry(pair) => {
+                    let Some(node) = &pair.old else { continue };
+                    let directory = directories.last().copied().unwrap_or(parent);
+                    let name = walk.names().last().unwrap_or(name);
+                    let ino = self.create(&making, &mut intake, node, directory, name)?;
+                    if node.is_directory() {
+                        directories.push(ino);
+                        walk.enter(pair);
+                    }
+                }
+                Compared::Leave(pair) => {
+                    let Some((node, ino)) = pair.old.zip(directories.pop()) else { break };
+                    let attributes = &volume.vfs.attributes;
+                    attributes.restore_attributes(ino, &node).map_err(failed)?;
+                    if !node.flags().is_empty() {
+                        attributes.set_flags(ino, node.flags()).map_err(failed)?;
+                    }
+                }
+            }
+        }
+        intake.flush()
+    }
+
+    /// Creates one name. Its content arrives by the next flush of `intake`.
+    fn create(
+        &mut self,
+        making: &Making,
+        intake: &mut Intake<'_>,
+        node: &TreeNode,
+        parent: Ino,
+        name: &Name,
+    ) -> Result<Ino> {
+        let vfs = &self.volume.vfs;
+        if let Some(&known) = self.links.get(&node.ino) {
+            overriding_flags(|| vfs.link(known, parent, name)).map_err(failed)?;
+            vfs.base.inodes.invalidate_attributes(known).map_err(failed)?;
+            return Ok(known);
+        }
+
+        let inode = &node.inode;
+        let new = NewNode {
+            kind: inode.kind,
+            mode: inode.mode,
+            umask: None,
+            uid: inode.uid,
+            gid: inode.gid,
+            rdev: inode.rdev,
+            target: inode.target.clone(),
+            now: self.volume.clock.now(),
+        };
+        // A directory gets the others last, because its flags would forbid new entries.
+        let mut xattrs = node.xattrs.clone();
+        xattrs.retain(|(key, _)| !node.is_directory() || key == acl::ACCESS);
+        let attributes = attributes_of(node);
+        let ino = making.graft(parent, name, &new, &attributes, &xattrs, None).map_err(failed)?;
+        // The policy precedes the content, so that no copy goes to a backend that it excludes.
+        if !inode.policy.is_empty() {
+            making.set_policy(ino, &inode.policy).map_err(failed)?;
+        }
+
+        let mut origin = self.view.origin(node.ino, inode).map_err(failed)?;
+        if let Some(root) = &inode.content {
+            let role = if node.is_directory() {
+                origin.take().map(Role::DirectoryNodes)
+            } else {
+                Some(Role::Data(attributes))
+            };
+            role.map_or(Ok(()), |role| self.copy_content(intake, node, root, ino, role))?;
+        }
+        if let Some(origin) = origin {
+            making.set_origin(ino, &origin, None).map_err(failed)?;
+        }
+
+        if inode.nlink > 1 && !node.is_directory() {
+            self.links.insert(node.ino, ino);
+        }
+        Ok(ino)
+    }
+
+    fn copy_content(
+        &mut self,
+        intake: &mut Intake<'_>,
+        node: &TreeNode,
+        root: &Cid,
+        ino: Ino,
+        role: Role,
+    ) -> Result<()> {
+        let source = self.source;
+        let unevicted = &mut self.bytes_since_eviction;
+        let mut load = |id: &Cid| {
+            if *unevicted >= EVICTION_BYTES {
+                *unevicted = 0;
+                if let Err(error) = source.evictor.pass() {
+                    tracing::warn!(%error, "cannot trim the cache of the copy's source");
+                }
+            }
+            let fetched = source.replicator.fetch_of(root, id);
+            let block = fetched.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
+            *unevicted += block.len() as u64;
+            Ok(block)
+        };
+
+        let Err(error) = intake.copy(ino, root, role, &mut load)? else { return Ok(()) };
+        let path = source.namespace.path_of(node.ino).map_err(failed)?.unwrap_or_default();
+        Err(damaged(format!("cannot read {}: {error}", printable_path(&path))))
+    }
+}

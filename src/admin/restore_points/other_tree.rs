@@ -1,0 +1,42 @@
+//! Makes the whole tree equal to that of another open volume, while this one stays in use.
+
+use super::in_place::InPlace;
+use super::restore::point_of_now;
+use crate::admin::backup::interruption::Interruption;
+use crate::admin::backup::tree_copy::TreeCopy;
+use crate::admin::files::info::sync;
+use crate::admin::files::names::NameEditor;
+use crate::admin::operation::Context;
+use crate::metadata::Restoration;
+use crate::protocol::operations::restore_points::RestoredPath;
+use crate::replication::Patience;
+use crate::types::Ino;
+use crate::types::error::{Result, failed};
+use crate::volume::Volume;
+use crate::volume::workers::restore_points::mass_change::excuse_losses;
+
+/// Returns once the backends have the changes. A restore point keeps the tree from before them.
+pub(crate) fn replace_tree(context: Context<'_>, source: &Volume) -> Result<()> {
+    let Context { volume, mountpoint, client, progress, .. } = context;
+    let _intended = volume.vfs.bursts().intend_losses();
+    let interruption = Interruption::of_client(volume, client);
+    let view = source.namespace.views.now().map_err(failed)?;
+    let mut copy = TreeCopy::new(volume, source, &view, &interruption);
+
+    let mut report = RestoredPath { undo: Some(point_of_now(volume)?), ..RestoredPath::default() };
+    let mut in_place = InPlace {
+        volume,
+        editor: &NameEditor::new(mountpoint.map(Into::into)),
+        view: &view,
+        other_volume: Some(&mut |top, parent, name| copy.copy(top, parent, name)),
+        deletes: true,
+        restoration: &mut Restoration::default(),
+        report: &mut report,
+        progress: &mut |_| interruption.stop("the copy"),
+    };
+    let replaced = in_place.run(Ino::ROOT, Ino::ROOT, &[]);
+    excuse_losses(&volume.namespace).map_err(failed)?;
+    replaced?;
+
+    sync(volume, b"", Patience::WhileUploading, progress).map(drop)
+}
