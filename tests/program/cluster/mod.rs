@@ -2,6 +2,7 @@
 
 mod backends;
 mod capacity;
+mod disasters;
 pub mod etcd;
 mod etcd_client;
 mod failover;

@@ -13,9 +13,9 @@ use crate::support::{PATIENCE, Run, World, installed, run, wait_until};
 
 const GUIDE: &str = include_str!("../../../../src/docs/guide/cluster.md");
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-const FOUNDERS: std::ops::Range<usize> = 0..3;
+pub const FOUNDERS: std::ops::Range<usize> = 0..3;
 /// The machine that is a stranger until it is added.
-const FOURTH: usize = 3;
+pub const FOURTH: usize = 3;
 
 /// The first process of a machine. A copy of another test's mount would keep that mount alive.
 const BOOT: &str = r#"
@@ -32,8 +32,9 @@ while true; do sleep 1000 & wait; done
 
 /// Only processes are killed here, so etcd need not sync its files.
 const SYSTEMCTL: &str = r#"#!/bin/sh
-[ "$*" = "--no-block restart etcd" ] || exit 2
+[ "$*" = "--no-block restart etcd" ] || [ "$*" = "stop etcd" ] || exit 2
 [ ! -e etcd.pid ] || { kill -9 "$(cat etcd.pid)"; while kill -0 "$(cat etcd.pid)"; do sleep 0.1; done; } 2>/dev/null
+[ "$1" != stop ] || exec rm -f etcd.pid
 set -a
 . /etc/default/etcd
 setpriv --reuid etcd --regid etcd --init-groups etcd --unsafe-no-fsync >>etcd.log 2>&1 </dev/null &
@@ -41,21 +42,21 @@ echo $! >etcd.pid
 "#;
 
 /// Returns the block of commands in the guide that contains `text`, with this network's addresses.
-fn step(text: &str) -> String {
+pub fn step(text: &str) -> String {
     let mut blocks = GUIDE.split("```sh\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
     let block = blocks.find(|block| block.contains(text));
     block.unwrap_or_else(|| panic!("no `{text}` in the guide")).replace("10.0.0.", "10.77.0.")
 }
 
-struct Lab<'w> {
+pub struct Lab<'w> {
     world: &'w World,
     machines: Vec<Process>,
-    _network: Network<'w>,
+    network: Network<'w>,
 }
 
 impl<'w> Lab<'w> {
     /// `programs` is the directory with etcd and etcdctl.
-    fn boot(world: &'w World, programs: &Path) -> Self {
+    pub fn boot(world: &'w World, programs: &Path) -> Self {
         let network = Network::create(world, NAMES.len());
         fs::set_permissions(world.path(""), fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(world.path("systemctl"), SYSTEMCTL).unwrap();
@@ -64,22 +65,32 @@ impl<'w> Lab<'w> {
         let cairn = env!("CARGO_BIN_EXE_cairn");
         world.run_ok("install", &["-D", "-t", "bin", "systemctl", cairn, server, client]);
 
-        let boot = |(host, name): (usize, &&str)| {
-            world.make_dir(name);
-            let mut command = network.command(host, "unshare");
-            command.args(["--mount", "--uts", "--pid", "--kill-child", "--mount-proc"]);
-            command.args(["bash", "-ec", BOOT, name]);
-            let process = Process::start(world, command, &format!("{name}.log"));
-            wait_until("the machine has booted", || world.path(name).join("booted").exists());
-            process
-        };
-        let machines = NAMES.iter().enumerate().map(boot).collect();
-        Self { world, machines, _network: network }
+        let mut lab = Self { world, machines: Vec::new(), network };
+        lab.machines = (0..NAMES.len()).map(|host| lab.start_machine(host)).collect();
+        lab
+    }
+
+    fn start_machine(&self, host: usize) -> Process {
+        let name = NAMES[host];
+        let home = self.world.make_dir(name);
+        let mut command = self.network.command(host, "unshare");
+        command.args(["--mount", "--uts", "--pid", "--kill-child", "--mount-proc"]);
+        command.args(["bash", "-ec", BOOT, name]);
+        let process = Process::start(self.world, command, &format!("{name}.log"));
+        wait_until("the machine has booted", || home.join("booted").exists());
+        process
+    }
+
+    /// Replaces a machine with a blank one of the same name and address.
+    pub fn wipe(&mut self, host: usize) {
+        fs::remove_dir_all(self.world.path(NAMES[host])).unwrap();
+        self.machines[host] = self.start_machine(host);
+        self.await_success(host, "! ss -Hltn | grep .");
     }
 
     /// Runs a script as root, in the machine's home directory.
     #[must_use = "check the exit code"]
-    fn on(&self, host: usize, script: &str) -> Run {
+    pub fn on(&self, host: usize, script: &str) -> Run {
         let id = self.machines[host].id();
         let home = self.world.path(NAMES[host]);
         let mut command = self.world.command("nsenter");
@@ -90,24 +101,28 @@ impl<'w> Lab<'w> {
         run(command, PATIENCE)
     }
 
-    fn await_success(&self, host: usize, script: &str) {
+    pub fn await_success(&self, host: usize, script: &str) {
         wait_until(script, || self.on(host, script).code == 0);
     }
 
     /// Copies a machine's folder from the first machine, where `cairn cluster certs` runs.
-    fn hand_over(&self, host: usize) {
+    pub fn hand_over(&self, host: usize) {
         let name = NAMES[host];
         let script = format!("rm -rf {name}/lab; cp -a a/cairn-certs/{name} {name}/lab");
         self.world.run_ok("sh", &["-ec", &script]);
     }
 
-    fn start_secure_cluster(&self) {
+    pub fn start_secure_etcd(&self) {
         self.on(0, &step("certs --name lab")).ok();
         for host in FOUNDERS {
             self.hand_over(host);
             self.on(host, &step("/etc/default/etcd")).ok();
         }
         self.await_success(0, &step("endpoint health"));
+    }
+
+    pub fn start_secure_cluster(&self) {
+        self.start_secure_etcd();
         for host in FOUNDERS {
             let mounted = self.on(host, &step("--store /mnt/disk/lab")).ok();
             assert!(!mounted.stderr.contains("is open"), "{mounted:?}");
@@ -115,13 +130,13 @@ impl<'w> Lab<'w> {
         self.await_stores(3);
     }
 
-    fn await_stores(&self, count: usize) {
+    pub fn await_stores(&self, count: usize) {
         let check = format!("cairn cluster status /srv/lab | grep 'in sync: {count} of {count}'");
         self.await_success(0, &check);
     }
 
     /// Writes a file on whichever machine leads.
-    fn write(&self, name: &str) {
+    pub fn write(&self, name: &str) {
         let script = format!("echo {name} | dd of=/srv/lab/{name} conv=fsync");
         wait_until("a machine takes a write", || {
             FOUNDERS.into_iter().any(|host| self.on(host, &script).code == 0)

@@ -1,4 +1,4 @@
 //! What a stranger can do to a cluster, with an open etcd and with `cairn cluster certs`.
 
-mod guide;
+pub mod guide;
 mod open_etcd;
