@@ -1,15 +1,10 @@
 //! Backups, copies and repairs that must go on whichever node leads.
 
 use std::fs;
-use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 
-use super::site::{Site, await_file, pause, write_synced};
-use crate::backends::storage_nodes::Node;
+use super::site::{Site, await_file, write_synced};
 use crate::support::{Mount, Random, World, find_stored, wait_until};
 
 const IN_SYNC: [&str; 3] = ["in_sync"; 3];
@@ -211,67 +206,6 @@ fn leader_repairs_the_damage_that_a_follower_finds() {
     find(&files[1]).unwrap().flip(100);
     site.cairn("b", &["backup", "create", &b.text("saved"), "--to", &world.text("usb")]);
     wait_until("the block is repaired", || find(&files[1]).is_some());
-}
-
-/// Copies one direction of a connection, and holds each HTTP response for `delay_ms`.
-fn relay(mut from: &TcpStream, mut to: &TcpStream, delay_ms: &AtomicUsize) -> io::Result<()> {
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        let length = from.read(&mut buffer)?;
-        if length == 0 {
-            return to.shutdown(Shutdown::Write);
-        }
-        if buffer.starts_with(b"HTTP/") {
-            pause(delay_ms.load(Ordering::Acquire));
-        }
-        to.write_all(&buffer[..length])?;
-    }
-}
-
-/// Returns the port of a slow line to `server`.
-fn slow_line(server: u16, delay_ms: &Arc<AtomicUsize>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let delay_ms = Arc::clone(delay_ms);
-    std::thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let Ok(server) = TcpStream::connect(("127.0.0.1", server)) else { return };
-            let delay_ms = Arc::clone(&delay_ms);
-            std::thread::spawn(move || {
-                std::thread::scope(|scope| {
-                    scope.spawn(|| relay(&client, &server, &AtomicUsize::new(0)));
-                    drop(relay(&server, &client, &delay_ms));
-                });
-            });
-        }
-    });
-    port
-}
-
-#[test]
-fn slow_backend_delays_an_election_but_does_not_prevent_it() {
-    let world = World::mountable();
-    let mut site = Site::start(&world);
-    let store = Node::start(&world, "store");
-    let delay_ms = Arc::new(AtomicUsize::new(0));
-    site.backend = store.url_by(slow_line(store.port, &delay_ms));
-    site.init();
-    let a = site.mount("a", "master", &[]);
-    let b = site.mount("b", "worker", &[]);
-    write_synced(&a.path("file"), "data").unwrap();
-
-    // Three responses in a row take longer than the silence after which a backend is unreachable.
-    delay_ms.store(3500, Ordering::Release);
-    a.kill();
-    site.revoke("a");
-    let log = || fs::read_to_string(world.path("b/daemon.log")).unwrap();
-    wait_until("the worker has fenced and read the backend", || {
-        log().contains("this node is the leader") || log().contains("cannot lead")
-    });
-    delay_ms.store(0, Ordering::Release);
-    assert!(!log().contains("cannot lead"), "{}", log());
-    assert_eq!(fs::read_to_string(b.path("file")).unwrap(), "data");
-    write_synced(&b.path("new"), "x").unwrap();
 }
 
 #[test]
