@@ -10,7 +10,9 @@ use std::time::Duration;
 use cid::multibase::Base;
 use serde_json::json;
 
-use super::{FromLeader, Message, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, ToLeader, decoder_of, encode};
+use super::{
+    FromLeader, Message, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, ToLeader, decoder_of, encode,
+};
 use crate::metadata::{ClientId, InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::types::cid::of_raw;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -237,7 +239,9 @@ fn add_answers(frames: &mut Frames) {
 
 fn add_resumption(frames: &mut Frames) {
     let replay = Attempt::Replay { min_size: 7 };
-    for (name, attempt) in [("first", Attempt::First), ("repeat", Attempt::Repeat), ("replay", replay)] {
+    for (name, attempt) in
+        [("first", Attempt::First), ("repeat", Attempt::Repeat), ("replay", replay)]
+    {
         let number = CallNumber { slot: 5, serial: 6, attempt };
         let mode = WriteMode { is_mapped: true, revokes_privileges: false, appends: Some(true) };
         let call = Box::new(Call::Write { at: AT, data: Data::copy_of(b"data"), mode });

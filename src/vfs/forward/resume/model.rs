@@ -164,7 +164,10 @@ impl Model {
 
         if !self.is(Mutant::NoMarks) {
             let mark = &mut self.rows.marks[tenure.client.0 as usize];
-            *mark = WriteMark { durable_through: mark.durable_through.max(tenure.serial), intent: None };
+            *mark = WriteMark {
+                durable_through: mark.durable_through.max(tenure.serial),
+                intent: None,
+            };
         }
         if self.is(Mutant::UnpublishedMarks) { self.record() } else { self.publish() }
     }
@@ -205,7 +208,8 @@ impl Model {
         let serial = self.tenure.map_or(0, |tenure| tenure.serial);
         self.tenure = Some(Tenure { client, serial, is_synced: false });
         if !is_replay && needs_intent(appends, is_unsynced) && !self.is(Mutant::NoIntents) {
-            self.rows.marks[node].intent = Some(Intent { serial: number.serial, size: size_before });
+            self.rows.marks[node].intent =
+                Some(Intent { serial: number.serial, size: size_before });
             self.record();
         }
 
@@ -223,7 +227,11 @@ impl Model {
         let offset = self.random.u64(..12);
         if self.random.u8(..6) == 0 {
             let set = SetAttr { size: Some(offset), ..SetAttr::default() };
-            return Call::Edit { ino: INO, edit: Edit::SetAttributes(set), writer: Some(HandleId(1)) };
+            return Call::Edit {
+                ino: INO,
+                edit: Edit::SetAttributes(set),
+                writer: Some(HandleId(1)),
+            };
         }
 
         let data = vec![self.random.u8(1..); self.random.usize(1..4)];
