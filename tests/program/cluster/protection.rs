@@ -1,6 +1,7 @@
 //! Backups, copies and repairs that must go on whichever node leads.
 
 use std::fs;
+use std::io::Write;
 
 use serde_json::{Value, json};
 
