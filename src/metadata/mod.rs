@@ -89,6 +89,7 @@ pub use self::namespace::quota::records::{QuotaLimits, QuotaUsage};
 pub(crate) use self::namespace::quota::usage::QuotaMeter;
 pub use self::namespace::rename::RenameMode;
 pub(crate) use self::namespace::rename::Renamer;
+pub(crate) use self::namespace::replay::replaying;
 pub use self::namespace::snapshots::SnapshotNote;
 pub(crate) use self::namespace::snapshots::SnapshotTrees;
 pub(crate) use self::namespace::tree_copy::Restoration;

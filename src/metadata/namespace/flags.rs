@@ -9,6 +9,7 @@ use std::fs::File;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde::{Deserialize, Serialize};
 
+use super::replay::is_replaying;
 use crate::metadata::database::Tx;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
@@ -90,7 +91,10 @@ impl InodeFlags {
 
     /// Checks any other change.
     pub fn permit_change(self) -> Result<()> {
-        if self.is_empty() { Ok(()) } else { Err(MetadataError::NotPermitted(Self::REASON)) }
+        if self.is_empty() || is_replaying() {
+            return Ok(());
+        }
+        Err(MetadataError::NotPermitted(Self::REASON))
     }
 }
 

@@ -16,6 +16,7 @@ pub(super) mod path_finder;
 pub(super) mod permissions;
 pub(super) mod quota;
 pub(super) mod rename;
+pub(super) mod replay;
 pub(super) mod snapshots;
 pub(super) mod tree_copy;
 pub(super) mod view;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::lock_table::Lock;
 use crate::metadata::{ClientId, InodeFlags, NewNode, RenameMode};
 use crate::runtime::buffers::Buffer;
-use crate::types::{Cid, Ino, Name};
+use crate::types::{Cid, Ino, Name, Timestamp};
 use crate::vfs::caller::Caller;
 use crate::vfs::error::VfsError;
 use crate::vfs::handle::{HandleId, OpenOptions};
@@ -332,10 +332,11 @@ pub(super) enum Answer {
     Refused(Vec<Lock>),
     /// An `Open` has created this file, which is not durable yet.
     Created(Box<Entry>),
-    /// If it `appends`, it was written at `size_before`.
+    /// Answers a logged write or allocation. If it `appends`, it was written at `size_before`.
     Written {
         size_before: u64,
         appends: bool,
+        mtime: Timestamp,
     },
     /// The repeated change has had no effect, and must be sent as a new one.
     NotApplied,

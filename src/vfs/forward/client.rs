@@ -31,7 +31,7 @@ use crate::vfs::interface::{CacheTimes, Entry, Opened, Operations, Position};
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The kernel rejects a reply with a larger errno.
-const MAX_ERRNO: i32 = 511;
+pub(super) const MAX_ERRNO: i32 = 511;
 const UNKNOWN_OUTCOME: &str =
     "the leader was lost during the call, which may or may not have taken effect";
 
@@ -98,6 +98,11 @@ impl Client {
     /// Returns whether opens and changes should wait for a link other than this one.
     fn awaits_first_leader(&self, link: &Link) -> bool {
         !link.is_writable() && self.is_starting.load(Ordering::Acquire)
+    }
+
+    /// Returns a file's path for the log, as far as this node's own tree has it.
+    pub fn describe(&self, ino: Ino) -> String {
+        self.own.get().base.inodes.event_subject(ino)
     }
 
     /// Makes the next reads ask the leader.
@@ -407,9 +412,13 @@ impl Client {
         for id in ids {
             let Ok(_running) = self.attempts.try_read() else { return };
             if let Ok(file) = self.files.get(id)
-                && let Err(Fault::Failed(errno)) = self.files.bind(&file, &link, &self.bridge).await
+                && let Err(Fault::Failed(_)) = self.files.bind(&file, &link, &self.bridge).await
             {
-                tracing::warn!(ino = %file.ino, errno, "an open file was deleted or has lost its unsynced writes in a failover");
+                let path = self.describe(file.ino);
+                tracing::warn!(
+                    path,
+                    "an open file was deleted or has lost its unsynced writes in a failover"
+                );
             }
         }
     }

@@ -169,6 +169,10 @@ impl Executor {
                 tracing::warn!(%error, "cannot close a file that a node had open");
             }
         }
+        self.forget_references();
+    }
+
+    pub fn forget_references(&self) {
         self.references.lock().drain(..).for_each(|(_, ino)| self.fs.forget(ino, 1));
     }
 

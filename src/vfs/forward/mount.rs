@@ -307,7 +307,7 @@ impl Operations for ForwardingVfs {
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
         self.call(
             Call::Allocate { at, len, mode, caller: caller.resolved() },
-            extract!(Answer::Done => ()),
+            extract!(Answer::Done | Answer::Written { .. } => ()),
         )
     }
 

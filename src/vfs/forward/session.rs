@@ -189,7 +189,12 @@ impl Session {
         executor.expire_references();
 
         let is_needed = |client| self.term.roster.lock().needs(client, self.number);
-        if !self.has_ended() || (self.term.is_valid() && self.client().is_some_and(is_needed)) {
+        if !self.has_ended() {
+            return false;
+        }
+        if self.term.is_valid() && self.client().is_some_and(is_needed) {
+            // This may delete files, which must not happen after the last checkpoint of a handover.
+            executor.forget_references();
             return false;
         }
         self.steps.try_write().inspect(|_| executor.release_all()).is_some()

@@ -112,10 +112,14 @@ impl Directories {
     ) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
         self.db.reserve_ino(ino)?;
-        match name {
-            Some(name) => self.create_as(ino, parent, name, node),
-            None => Ok(self.entries.create_unnamed_as(ino, parent, node)?),
+        if let Some(name) = name {
+            return self.create_as(ino, parent, name, node);
         }
+
+        // A file without a name does not keep its directory from being removed.
+        let is_present = self.tree.linked_inode(parent)?.is_some();
+        let parent = if is_present { parent } else { Ino::ROOT };
+        Ok(self.entries.create_unnamed_as(ino, parent, node)?)
     }
 
     fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {

@@ -82,13 +82,14 @@ impl Job {
     }
 }
 
+fn log_of(site: &Site<'_>, node: &str) -> String {
+    fs::read_to_string(site.world.path(node).join("daemon.log")).unwrap()
+}
+
 /// Ends the term of the leader, and waits until `node` has begun another. It starts no process,
 /// because that would flush the files that it inherits.
 fn elect(site: &Site<'_>, node: &str, at: &Mount<'_>) {
-    let elections = || {
-        let log = fs::read_to_string(site.world.path(node).join("daemon.log")).unwrap();
-        log.matches("this node is the leader").count()
-    };
+    let elections = || log_of(site, node).matches("this node is the leader").count();
     let before = elections();
     site.depose_for(node);
     wait_until("the node is elected", || elections() > before);
@@ -109,12 +110,16 @@ fn jobs_keep_their_files_and_locks_when_the_leader_changes() {
     on_c.check(&b, 0);
 
     site.await_stores("a", &["in_sync"; 3]);
+    // The lookup keeps this inode for a while, which must end before the handover does.
+    fs::write(c.path("removed"), "removed").unwrap();
+    fs::remove_file(c.path("removed")).unwrap();
     site.cairn("b", &["cluster", "promote"]).ok();
     on_a.check(&b, 1);
     on_c.check(&b, 1);
 
     site.await_states("b", &["follower", "leader", "follower"]);
     site.await_stores("b", &["in_sync"; 3]);
+    assert!(!log_of(&site, "a").contains("uploaded this node's unreplicated changes"));
     let mut new_on_a = Job::start(&a, "new-a");
     let mut new_on_c = Job::start(&c, "new-c");
     kill_process(b.pid(), Signal::KILL).unwrap();
@@ -165,6 +170,52 @@ fn replay_keeps_later_writes_and_exceeds_its_buffer() {
         file.sync_all().unwrap();
     }
     drop((early, logs, large));
+    a.kill_leftovers();
+}
+
+#[test]
+fn replay_meets_no_later_limit_and_keeps_times() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    let [a, b, c] = three(&site);
+    for dir in ["limited", "gone"] {
+        fs::create_dir(c.path(dir)).unwrap();
+    }
+    site.cairn("a", &["quota", "set", "limited", "--size", "1MiB"]).ok();
+    site.cairn("a", &["policy", "set", "wait_on=fsync"]).ok();
+    let written = |mount: &Mount<'_>, name: &str, data: &[u8]| {
+        let file = open(mount, name);
+        file.write_all_at(data, 0).unwrap();
+        file
+    };
+
+    let shrunk = written(&c, "limited/shrunk", &vec![1; 900_000]);
+    shrunk.set_len(10).unwrap();
+    let filling = written(&b, "limited/filling", &vec![2; 900_000]);
+    filling.sync_all().unwrap();
+
+    let mut homeless = tempfile::tempfile_in(c.path("gone")).unwrap();
+    homeless.write_all(b"homeless").unwrap();
+    fs::remove_dir(b.path("gone")).unwrap();
+
+    let first = written(&c, "replaced", b"old-old");
+    let mut second = File::create(b.path("replaced")).unwrap();
+    second.write_all(b"N").unwrap();
+
+    let dated = written(&c, "dated", b"dated");
+    let modified = || fs::metadata(b.path("dated")).unwrap().modified().unwrap();
+    let before = modified();
+
+    kill_process(a.pid(), Signal::KILL).unwrap();
+    elect(&site, "b", &c);
+    for file in [shrunk, filling, first, second, dated] {
+        file.sync_all().unwrap();
+    }
+    assert_eq!(fs::read(b.path("limited/shrunk")).unwrap(), [1; 10]);
+    assert_eq!(content(&homeless), b"homeless");
+    assert_eq!(fs::read(c.path("replaced")).unwrap(), b"N");
+    assert_eq!(modified(), before);
+    drop(homeless);
     a.kill_leftovers();
 }
 

@@ -12,6 +12,7 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::limits::MAX_DEPTH;
+use crate::metadata::namespace::replay::is_replaying;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
 /// Maximum number of quotas per volume. Each uses about 200 bytes of memory.
@@ -63,6 +64,7 @@ impl Quota {
             more > 0 && limit.is_some_and(|limit| i128::from(now) + i128::from(more) > limit.into())
         };
         self.counted
+            && !is_replaying()
             && (over(self.limits.bytes, self.used.bytes + self.staged, bytes)
                 || over(self.limits.inodes, self.used.inodes, inodes))
     }

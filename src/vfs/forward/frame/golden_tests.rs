@@ -262,7 +262,7 @@ fn add_resumption(frames: &mut Frames) {
     }
     frames.answer("refused", Answer::Refused(vec![lock(LockMode::Shared)]));
     frames.answer("created", Answer::Created(Box::new(entry())));
-    frames.answer("written", Answer::Written { size_before: 7, appends: true });
+    frames.answer("written", Answer::Written { size_before: 7, appends: true, mtime: time(10) });
     frames.answer("not applied", Answer::NotApplied);
 }
 

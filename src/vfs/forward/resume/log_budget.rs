@@ -54,7 +54,8 @@ impl LogBudget {
         if let Err(error) = self.client.sync(id, true).await
             && files.get(id).is_ok()
         {
-            tracing::warn!(%error, ino = %log.ino, "cannot sync an open file, whose writes would not outlast a failover");
+            let path = self.client.describe(log.ino);
+            tracing::warn!(%error, path, "cannot sync an open file, whose writes would not outlast a failover");
             log.give_up();
         }
     }

@@ -12,7 +12,7 @@ use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
 use super::shared_files::Tenure;
 use super::write_log::{WriteLog, WriteLogs};
 use crate::metadata::{ClientId, Intent, WriteMark};
-use crate::types::Ino;
+use crate::types::{Ino, Timestamp};
 use crate::vfs::forward::call::{Answer, Attempt, Call, CallNumber, Data, Edit, Fault};
 use crate::vfs::forward::lock_table::{Lock, LockMode, LockTable};
 use crate::vfs::handle::HandleId;
@@ -184,6 +184,7 @@ impl Model {
             self.take_over(Some(node));
         }
         let client = ClientId(node as u64);
+        let mtime = Timestamp::default();
         let is_replay = matches!(number.attempt, Attempt::Replay { .. });
         let appends = appends(call) && !is_replay;
         let size = self.file().len() as u64;
@@ -198,7 +199,9 @@ impl Model {
             (Verdict::Apply, Call::Write { at, .. }) if is_replay => Some(at.offset),
             (Verdict::Apply, _) => None,
             (Verdict::Rewrite { offset }, _) => Some(offset),
-            (Verdict::Skip, _) => return Ok(Answer::Written { size_before: 0, appends: false }),
+            (Verdict::Skip, _) => {
+                return Ok(Answer::Written { size_before: 0, appends: false, mtime });
+            }
             (Verdict::NotApplied, _) => return Ok(Answer::NotApplied),
             (Verdict::Gap, _) => return Err("a replay has failed".to_owned()),
         };
@@ -220,7 +223,7 @@ impl Model {
                 self.history.push((node, number.serial, call.clone()));
             }
         }
-        Ok(Answer::Written { size_before, appends })
+        Ok(Answer::Written { size_before, appends, mtime })
     }
 
     fn random_change(&mut self) -> Call {

@@ -14,7 +14,7 @@ use crate::types::Ino;
 use crate::vfs::forward::call::{
     Answer, Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Request, extract,
 };
-use crate::vfs::forward::client::Client;
+use crate::vfs::forward::client::{Client, MAX_ERRNO};
 use crate::vfs::forward::files::OpenFile;
 use crate::vfs::forward::link::Link;
 use crate::vfs::handle::OpenOptions;
@@ -121,7 +121,9 @@ impl Reconnection<'_> {
         let Fault::Failed(errno) = fault else { return Err(fault) };
         // A file without changes may be one that another node has yet to create again.
         if !log.is_empty() {
-            tracing::warn!(ino = %log.ino, errno, "an open file has lost its unsynced writes in a failover");
+            let path = self.client.describe(log.ino);
+            let error = Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO));
+            tracing::warn!(path, %error, "an open file has lost its unsynced writes in a failover");
             handles.iter().for_each(|file| file.fail_if_dirty());
         }
         fail_unanswered(&log);
@@ -143,7 +145,8 @@ impl Reconnection<'_> {
         if !log.can_replay() {
             return Err(Errno::IO.into());
         }
-        for (change, min_size) in log.to_replay() {
+        let mtime = log.mtime_to_restore().map(|change| (change, 0));
+        for (change, min_size) in log.to_replay().into_iter().chain(mtime) {
             let attempt = Attempt::Replay { min_size };
             let number = Some(CallNumber { slot: 0, serial: change.serial, attempt });
             self.link.send(Request { call: change.call, number }).await?;

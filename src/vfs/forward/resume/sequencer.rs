@@ -13,7 +13,9 @@ use super::durability::{Temporary, end_tenure, keep_without_name, save, take_ove
 use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
 use super::shared_files::Turn;
 use super::term::Term;
-use crate::metadata::{ClientId, Intent, PendingReceipt, Receipt, RenameMode, WriteMark};
+use crate::metadata::{
+    ClientId, Intent, PendingReceipt, Receipt, RenameMode, WriteMark, replaying,
+};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::forward::call::{
@@ -37,6 +39,12 @@ pub(in crate::vfs::forward) struct Sequencer {
     term: Arc<Term>,
     node: String,
     session: u64,
+}
+
+/// Runs `work` exempt from flags and quotas, on whichever threads poll it.
+async fn as_replay<T>(work: impl Future<Output = T>) -> T {
+    let mut work = Box::pin(work);
+    poll_fn(|context| replaying(|| work.as_mut().poll(context))).await
 }
 
 impl Sequencer {
@@ -130,9 +138,9 @@ impl Sequencer {
             rows.keep(ino)?;
         }
 
-        let is_write = matches!(call, Call::Write { .. });
+        let is_edit = matches!(call, Call::Edit { .. });
         let answer = if is_replay || rewrite_at.is_some() {
-            self.apply_again(ino, call, rewrite_at).await
+            as_replay(self.apply_again(ino, call, rewrite_at)).await
         } else {
             self.executor.run(call).await
         };
@@ -145,10 +153,11 @@ impl Sequencer {
         };
         turn.note_change(client, number.serial);
 
-        Ok(match answer {
-            _ if is_write => Answer::Written { size_before, appends },
-            answer => answer,
-        })
+        if is_edit {
+            return Ok(answer);
+        }
+        let mtime = self.executor.vfs().attributes(ino)?.mtime;
+        Ok(Answer::Written { size_before, appends, mtime })
     }
 
     /// Applies a change that was permitted before. The handle that it came through may be closed.
@@ -173,7 +182,10 @@ impl Sequencer {
     /// Builds the answer to a call that has taken effect already.
     async fn answer_again(&self, ino: Ino, call: &Call, result: u64) -> Result<Answer> {
         let described = match call {
-            Call::Write { .. } => return Ok(Answer::Written { size_before: 0, appends: false }),
+            Call::Write { .. } | Call::Allocate { .. } => {
+                let mtime = self.executor.vfs().attributes(ino)?.mtime;
+                return Ok(Answer::Written { size_before: 0, appends: false, mtime });
+            }
             Call::Copy { .. } => return Ok(Answer::Number(result)),
             Call::Edit { edit: Edit::SetAttributes(_), .. } => ino,
             Call::Edit { edit: Edit::Make { .. } | Edit::Link { .. }, .. } => Ino(result),
@@ -239,6 +251,11 @@ impl Sequencer {
             return self.run_with_receipt(call, ino, None, numbered).await;
         }
         let answer = self.executor.run(call).await?;
+
+        // The next write would otherwise be replayed over the bytes that this has cut off.
+        if self.executor.client().is_some() && !self.executor.vfs().syncs.journals_on_close(ino)? {
+            save(&self.term, ino).await?;
+        }
         self.add_receipt(numbered, 0)?;
         Ok(answer)
     }
@@ -420,9 +437,9 @@ impl Sequencer {
             Reclaim::Begin(_) => Err(Errno::INVAL.into()),
             Reclaim::File { id, ino, options, creation } => {
                 let turn = self.term.files.take_turn(ino).await;
-                let serial = self.create_again(client, &turn, creation)?;
+                let serial = replaying(|| self.create_again(client, &turn, creation))?;
                 let target = OpenTarget::Existing(ino);
-                self.executor.run(Call::Open { id, target, options }).await?;
+                as_replay(self.executor.run(Call::Open { id, target, options })).await?;
                 serial.inspect(|serial| turn.note_change(client, *serial));
                 Ok(Answer::Done)
             }

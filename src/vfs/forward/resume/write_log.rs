@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::types::Ino;
+use crate::types::{Ino, Timestamp};
 use crate::vfs::forward::call::{Answer, Call, Creation, Edit, Outcome};
+use crate::vfs::handle::HandleId;
+use crate::vfs::ops::attr::SetAttr;
 
 /// A change that the leader has answered.
 #[derive(Clone)]
@@ -31,6 +33,8 @@ struct Pending {
 struct State {
     creation: Option<Creation>,
     changes: VecDeque<Logged>,
+    /// The file's mtime after those changes, unless they have left it alone.
+    mtime: Option<Timestamp>,
     /// The serial number of the last change that is not durable, and not in the log either.
     unlogged: Option<u64>,
     pending: Option<Pending>,
@@ -97,8 +101,16 @@ impl WriteLog {
             return;
         }
 
+        // Another node may have changed the file since the last sync.
+        let earlier = state.mtime.filter(|_| !state.changes.is_empty());
+        state.mtime = match answer {
+            Answer::Written { mtime, .. } => Some(*mtime),
+            Answer::Entry(entry) => Some(entry.record.mtime),
+            _ => earlier,
+        };
+
         let mut size = 0;
-        if let (Call::Write { at, .. }, Answer::Written { size_before, appends }) =
+        if let (Call::Write { at, .. }, Answer::Written { size_before, appends, .. }) =
             (&mut call, answer)
         {
             size = *size_before;
@@ -173,6 +185,18 @@ impl WriteLog {
 
     pub fn creation(&self) -> Option<Creation> {
         self.state.lock().creation.clone()
+    }
+
+    /// Returns the change that gives the file its mtime back after a replay.
+    pub fn mtime_to_restore(&self) -> Option<Logged> {
+        let state = self.state.lock();
+        let serial = state.changes.back()?.serial;
+        let set = SetAttr { mtime: Some(Some(state.mtime?)), ..SetAttr::default() };
+
+        // The leader replays through a handle of its own.
+        let writer = Some(HandleId(0));
+        let call = Call::Edit { ino: self.ino, edit: Edit::SetAttributes(set), writer };
+        Some(Logged { serial, call, size_before: 0 })
     }
 
     /// Returns the changes, each with the least size that the file can have when it is replayed. The

@@ -1,0 +1,27 @@
+//! Exempts a thread from flags and quotas while it repeats what a cluster's last leader has permitted.
+//!
+//! Each file's changes are replayed by themselves. So a replay can pass through a size that the quota
+//! had room for only at the time, or meet a flag or a limit that was set later.
+
+use std::cell::Cell;
+
+thread_local! {
+    static IS_REPLAYING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work`, in which no flag and no quota refuses this thread's changes. They are still counted.
+pub(crate) fn replaying<T>(work: impl FnOnce() -> T) -> T {
+    struct Reset(bool);
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            IS_REPLAYING.set(self.0);
+        }
+    }
+
+    let _reset = Reset(IS_REPLAYING.replace(true));
+    work()
+}
+
+pub(super) fn is_replaying() -> bool {
+    IS_REPLAYING.get()
+}
