@@ -48,7 +48,7 @@ pub(crate) struct Mount {
     /// Mount read-only, and keep showing the changes of the machine that writes to this backend.
     #[arg(long, value_name = "URL", help_heading = SHARING, conflicts_with_all = ["take_over", "cluster"])]
     pub follow: Option<String>,
-    /// How often a follower reads the backend [default: 2s; up to 30s while idle].
+    /// How often a follower reads the backend; without this, an idle one slows to 30s [default: 2s].
     #[arg(long, value_name = "DURATION", help_heading = SHARING, requires = "follow", value_parser = parse_seconds)]
     pub poll: Option<Duration>,
     /// The volume to follow, if the backend holds several.
