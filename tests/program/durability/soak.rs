@@ -279,6 +279,10 @@ impl<'w> Soak<'w> {
         }
         self.second.heal();
         let fault = FaultyBackend::random_fault(&mut self.random);
+        // A backend stays full in the volume's records until its next probe.
+        for writer in &mut self.writers {
+            writer.meets_full_backend |= fault == Fault::Full;
+        }
         let death = match self.random.below(10) {
             0..7 => Death::Working,
             7 => Death::Unmounting,
@@ -443,7 +447,7 @@ try:
             m[start:end] = bytes([byte]) * (end - start)
             m.flush()
 except OSError as e:
-    sys.exit(5 if e.errno == 5 else 3)
+    sys.exit(5 if e.errno in (5, 28) else 3)
 ";
     let mut command = Command::new("python3");
     command.arg("-c").arg(PROGRAM).args(words);

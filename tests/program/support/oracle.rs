@@ -56,6 +56,8 @@ pub struct Writer {
     open: Vec<(u64, File)>,
     in_flight: Option<InFlight>,
     pub ack: Ack,
+    /// The test fills a backend, so a sync may be refused with ENOSPC.
+    pub meets_full_backend: bool,
     pub calls: u64,
     pub acknowledged: u64,
     pub refused: u64,
@@ -80,6 +82,7 @@ impl Writer {
             open: Vec::new(),
             in_flight: None,
             ack: Ack::Local,
+            meets_full_backend: false,
             calls: 0,
             acknowledged: 0,
             refused: 0,
@@ -168,6 +171,9 @@ impl Writer {
             Ok(()) => self.acknowledge(id),
             // EIO means too few replicas, so nothing was acknowledged.
             Err(error) if error.raw_os_error() == Some(5) => self.refused += 1,
+            Err(error) if self.meets_full_backend && error.raw_os_error() == Some(libc::ENOSPC) => {
+                self.refused += 1;
+            }
             Err(error) => return Err(self.failed(&what, &error)),
         }
         Ok(())
