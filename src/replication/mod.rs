@@ -103,7 +103,7 @@ pub(crate) use self::recovery::load::{
 pub(crate) use self::recovery::loss_list::{Loss, LossList};
 pub(crate) use self::recovery::pending::PendingRollback;
 pub(crate) use self::recovery::rollback::{
-    ContentName, may_be_acknowledged, names_of_contents, remove_unsent, restore_fallback,
+    ContentName, may_be_acknowledged, names_of_contents, remove_unsent, restore_fallback, unseal,
 };
 pub use self::recovery::rollback::{NamedFiles, Unsent};
 pub(crate) use self::recovery::survey::{

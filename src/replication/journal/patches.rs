@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::record::{Edit, PREFIX_LEN, Prefix, Record};
-use crate::metadata::Namespace;
+use crate::metadata::{Chain, Namespace};
 use crate::replication::error::Result;
 use crate::runtime::if_exists;
 
@@ -64,6 +64,10 @@ impl SavedPatches {
     /// Returns the edits of a chain, up to the first one that is missing.
     pub fn of(&self, chain: u64) -> &[SavedEdit] {
         self.chains.get(&chain).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn has_all_of(&self, chain: &Chain) -> bool {
+        self.of(chain.id).len() as u64 >= chain.patches
     }
 
     /// Returns the bytes of an edit's ranges, in order.

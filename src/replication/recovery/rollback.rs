@@ -12,7 +12,8 @@ use super::pending::unplaced_contents;
 use super::survey::Survey;
 use crate::content::is_self_contained;
 use crate::metadata::{
-    Catalog, Chain, ContentCommit, ContentRecord, Fallbacks, InodeRecord, MetadataError, Namespace,
+    Catalog, Chain, Chains, ContentCommit, ContentRecord, Fallbacks, InodeRecord, MetadataError,
+    Namespace,
 };
 use crate::replication::error::Result;
 use crate::replication::journal::patches::SavedPatches;
@@ -60,7 +61,7 @@ pub(crate) fn rewind_to_chains(
     for (ino, mut chain) in namespace.chains.all() {
         let Some(inode) = namespace.tree.linked_inode(ino)? else { continue };
         let edits = patches.of(chain.id);
-        let mut is_whole = edits.len() as u64 >= chain.patches;
+        let mut is_whole = patches.has_all_of(&chain);
         if chain.is_sealed(&inode) {
             let sealed = inode.content.map(|root| namespace.content(&root)).transpose()?.flatten();
             let Some(sealed) = sealed else { continue };
@@ -71,12 +72,10 @@ pub(crate) fn rewind_to_chains(
             if is_readable || edits.is_empty() || (!is_whole && sealed.is_elsewhere()) {
                 continue;
             }
-            let base = chain.base.unwrap_or_else(cid::of_nothing);
-            if !restore_content(&namespace.catalog, ino, &inode, base)? {
-                continue;
-            }
+            let rewound = unseal(&namespace.catalog, &namespace.chains, (ino, &inode), &chain)?;
+            let Some(rewound) = rewound else { continue };
             is_whole &= chain.ends_at(inode.size, inode.mtime);
-            (chain.version, chain.mtime) = (Some(inode.version + 1), inode.mtime);
+            chain = rewound;
         }
         if !is_whole {
             incomplete.insert(ino);
@@ -85,6 +84,25 @@ pub(crate) fn rewind_to_chains(
         namespace.chains.put(ino, &Chain { size, ..chain })?;
     }
     Ok(incomplete)
+}
+
+/// Gives a file the base of its `sealed` chain, and returns the chain that is then to be replayed.
+/// Changes nothing if no backend has the base.
+pub(crate) fn unseal(
+    catalog: &Catalog,
+    chains: &Chains,
+    (ino, inode): (Ino, &InodeRecord),
+    sealed: &Chain,
+) -> Result<Option<Chain>, MetadataError> {
+    // The chain comes first. One that is sealed over a replicated content would be released.
+    let chain = Chain { version: Some(inode.version + 1), mtime: inode.mtime, ..sealed.clone() };
+    chains.put(ino, &chain)?;
+
+    let restored = restore_content(catalog, ino, inode, chain.base.unwrap_or_else(cid::of_nothing));
+    if !matches!(restored, Ok(true)) {
+        chains.put(ino, sealed)?;
+    }
+    Ok(restored?.then_some(chain))
 }
 
 /// The result of [`roll_back`].

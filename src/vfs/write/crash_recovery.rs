@@ -19,11 +19,11 @@ use crate::metadata::{
     Catalog, Chain, Chains, Database, EventKind, Fallbacks, InodeRecord, MetadataError,
     StagedRecord, StagedRows, Tree,
 };
-use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback};
+use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback, unseal};
 use crate::runtime::failpoint;
 use crate::store::{LocalStore, Staging, StoreError};
 use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino, SegmentId};
+use crate::types::{Cid, FileKind, Ino, SegmentId, Timestamp};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::inodes::Inodes;
@@ -221,7 +221,7 @@ impl CrashRecovery {
         Ok(staging)
     }
 
-    fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<()> {
+    fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<StagedRecord> {
         let staged = StagedRecord {
             size: staging.len(),
             base: self.tree.inode(ino)?.content,
@@ -229,11 +229,12 @@ impl CrashRecovery {
             mtime: chain.mtime,
             pages: staging.pages(),
         };
-        Ok(self.staged_rows.put_staged(ino, &staged)?)
+        self.staged_rows.put_staged(ino, &staged)?;
+        Ok(staged)
     }
 
-    /// Replaces the content `lost` of an inode by its previous one.
-    pub fn roll_back(&self, ino: Ino, lost: &Cid) -> Result<Rollback> {
+    /// Rebuilds the content `lost` of an inode from its chain, or else restores its previous one.
+    pub fn roll_back(&self, ino: Ino, lost: &Cid, patches: &SavedPatches) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
         let is_stuck = self.is_stuck_on_its_base(&node);
         let mut state = node.state.write();
@@ -242,11 +243,21 @@ impl CrashRecovery {
             state.is_dirty() && (!is_stuck || node.opens.load(Ordering::Acquire) > 0);
         self.captures.before_change(ino, &mut state);
 
+        let mut unsealed = None;
         let outcome = if is_rewritten || inode.content != Some(*lost) {
             Rollback::NotNeeded
         } else if inode.kind == FileKind::Directory {
             self.catalog.set_directory_blocks(ino, None)?;
             Rollback::NotNeeded
+        } else if let Some(sealed) = self.chains.get(ino)
+            && sealed.is_sealed(&inode)
+            && !patches.of(sealed.id).is_empty()
+            && let Some(chain) = unseal(&self.catalog, &self.chains, (ino, &inode), &sealed)?
+        {
+            self.discard_staged(&node, &mut state)?;
+            unsealed = Some(chain);
+            let is_whole = patches.has_all_of(&sealed) && sealed.ends_at(inode.size, inode.mtime);
+            if is_whole { Rollback::Rebuilt } else { Rollback::Restored }
         } else if restore_fallback(&self.catalog, &self.fallbacks, ino, &inode)? {
             self.discard_staged(&node, &mut state)?;
             Rollback::Restored
@@ -257,7 +268,19 @@ impl CrashRecovery {
         self.replicator.submit(inode.content.as_slice());
         self.inode_cache.invalidate(ino);
         state.apply_stored_record(inode);
+        if let Some(chain) = &unsealed {
+            let staged =
+                self.record_replayed(ino, chain, &self.replay_chain(ino, chain, patches)?)?;
+            let sizes = (staged.size, staged.base_size, state.record().size);
+            let options = self.budget.staging_options();
+            let staging = self.store.adopt(ino, sizes, &staged.pages, options)?;
+            self.adopt_staging(&node, &mut state, staging, chain.mtime)?;
+        }
         drop(state);
+
+        if unsealed.is_some() {
+            self.committer.commit_later(&node);
+        }
         self.nodes.retire(&node);
         self.inodes.forget_directory_cids();
         self.kernel.invalidate_attributes(ino);
@@ -387,23 +410,34 @@ impl CrashRecovery {
             kept = Some(staging.id());
         }
         let node = self.inodes.node(ino)?;
-        let mut state = node.state.write();
-        state.adopt(staging, staged.mtime);
+        self.adopt_staging(&node, &mut node.state.write(), staging, staged.mtime)?;
+        self.committer.commit_later(&node);
+        Ok(kept)
+    }
+
+    /// Makes `staging` the acknowledged, uncommitted changes of a file.
+    fn adopt_staging(
+        &self,
+        node: &Arc<Node>,
+        state: &mut NodeState,
+        staging: Staging,
+        mtime: Timestamp,
+    ) -> Result<()> {
+        let size = staging.len();
+        state.adopt(staging, mtime);
         node.pending.changed();
         node.pending.update(|changes| {
-            (changes.acknowledged, changes.written) = (true, staged.size);
+            (changes.acknowledged, changes.written) = (true, size);
         });
-        self.budget.count_growth(ino, &state, state.record().size, true)?;
+        self.budget.count_growth(node.ino, state, state.record().size, true)?;
         // Record the adopted state, so that it survives another crash.
-        match self.flusher.record_staged(&node, &mut state) {
+        match self.flusher.record_staged(node, state) {
             // The old record can be adopted again, and the file must be readable now.
             Err(VfsError::Metadata(MetadataError::NoSpace)) => state.note_recorded(),
             recorded => recorded?,
         }
         failpoint::reach("vfs.adopt.adopted");
-        drop(state);
-        self.committer.commit_later(&node);
-        Ok(kept)
+        Ok(())
     }
 }
 
@@ -411,6 +445,8 @@ impl CrashRecovery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rollback {
     Restored,
+    /// The journal had all of the lost content.
+    Rebuilt,
     /// No backend has an earlier content.
     NoFallback,
     /// The inode has newer changes, or is a directory, which loses only its imported CID.

@@ -13,7 +13,7 @@ use super::restore_points::mass_change::excuse_losses;
 use crate::metadata::{CopyRecord, CopyState, EventKind, Namespace, VerifyMethod};
 use crate::replication::{
     BlockCheck, Checkpointer, ContentName, Events, NamedFiles, PendingRollback, Registry,
-    Replicator, Survey, Unsent, names_of_contents,
+    Replicator, SavedPatches, Survey, Unsent, names_of_contents,
 };
 use crate::runtime::{Clock, Next, Schedule, Worker};
 use crate::types::error::{Result, failed};
@@ -155,14 +155,18 @@ impl RecoveryWorker {
             return Ok(true);
         };
         let Some(lost) = self.find_lost()? else { return Ok(false) };
+        let files = names_of_contents(&self.namespace, &lost).map_err(failed)?;
+        let Some(patches) = self.fetch_patches(&files)? else { return Ok(false) };
+
         let mut unsent = Unsent::default();
         let mut unreadable = NamedFiles::default();
         let mut restored = HashSet::new();
-        for file in names_of_contents(&self.namespace, &lost).map_err(failed)? {
+        for file in files {
             if restored.contains(&file.ino) {
                 continue;
             }
-            match self.vfs.write.recovery.roll_back(file.ino, &file.root).map_err(failed)? {
+            let outcome = self.vfs.write.recovery.roll_back(file.ino, &file.root, &patches);
+            match outcome.map_err(failed)? {
                 Rollback::Restored => {
                     restored.insert(file.ino);
                     unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
@@ -177,7 +181,7 @@ impl RecoveryWorker {
                     };
                     list.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
                 }
-                Rollback::NotNeeded => {}
+                Rollback::Rebuilt | Rollback::NotNeeded => {}
             }
         }
         let advice = "its data is on no backend; delete it, or restore it from a backup";
@@ -190,7 +194,23 @@ impl RecoveryWorker {
         }
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
+        patches.remove().map_err(failed)?;
         Ok(true)
+    }
+
+    /// Downloads the patches from which `files` can be rebuilt: the backends of the recovery may have
+    /// lacked them. Returns `None` if a journal could not be read.
+    fn fetch_patches(&self, files: &[ContentName]) -> Result<Option<SavedPatches>> {
+        let dir = self.checkpointer.dir();
+        if files.iter().any(|file| self.namespace.chains.get(file.ino).is_some()) {
+            let mut survey = self.survey();
+            let journal = survey.read_journal();
+            if !journal.failures.is_empty() || survey.backends.len() < self.registry.specs().len() {
+                return Ok(None);
+            }
+            journal.copy.save_patches(&self.checkpointer.history().vector, dir).map_err(failed)?;
+        }
+        SavedPatches::open(dir).map(Some).map_err(failed)
     }
 
     /// Returns the contents that are stored nowhere, or `None` if a backend has not answered.
