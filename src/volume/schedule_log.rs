@@ -27,7 +27,7 @@ pub(crate) const ALARM_PREFIX: &str = "schedule:";
 /// For a schedule of another node, this and the node's name follow. Neither name can contain it.
 pub(crate) const NODE_SEPARATOR: char = '@';
 
-/// What a node tells the others about a schedule that only it can run.
+/// The deadline that a node publishes for a schedule that only it can run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Deadline {
     pub name: String,

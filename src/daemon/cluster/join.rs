@@ -171,7 +171,9 @@ impl Joining<'_> {
 
         let unconverted = self.convert_store()?;
         let published = prepare_volume(&backends).and_then(|()| self.publish());
-        if let (Err(_), Some(specs)) = (&published, unconverted) {
+        if published.is_err()
+            && let Some(specs) = unconverted
+        {
             Config::set_backends(self.dir, &specs).map_err(failed)?;
         }
         let volume = published?;

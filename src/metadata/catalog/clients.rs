@@ -1,5 +1,5 @@
-//! What a cluster's next leader must know to resume the calls of the other nodes' mounts, which are
-//! its *clients* (decision 0056).
+//! The rows from which a cluster's next leader resumes the calls of the other nodes' mounts, which
+//! are its *clients* (decision 0056).
 //!
 //! These rows are extended attributes of inode 0, so journal records and checkpoints include them. A
 //! record is a snapshot of all rows: if it has one, it has every row that was written earlier.
@@ -28,7 +28,7 @@ const MARK: u8 = b'm';
 /// Followed by an inode number.
 const KEPT: u8 = b'k';
 
-/// Identifies a mount for as long as no leader has given up its locks and unsynced writes.
+/// Identifies a mount until a leader expires it, which drops its locks and unsynced writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClientId(pub u64);
 

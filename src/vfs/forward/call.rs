@@ -155,7 +155,7 @@ pub(super) enum Reclaim {
     End,
 }
 
-/// What a leader knows of a client's earlier session.
+/// A leader's knowledge of a client's earlier session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Continuity {
     /// Nothing, so others may have taken its locks and changed its files.

@@ -42,7 +42,7 @@ pub(super) struct Client {
     pub link: RwLock<Arc<Link>>,
     /// Shared by each attempt until it has recorded its answer. A reconnection excludes them.
     pub attempts: tokio::sync::RwLock<()>,
-    /// What the leaders know this mount by.
+    /// The identity of this mount, which lasts across leaders.
     pub id: Mutex<Option<ClientId>>,
     /// How often a session has begun that could not resume the one before.
     breaks: AtomicU64,

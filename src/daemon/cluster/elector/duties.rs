@@ -28,8 +28,9 @@ use crate::volume::{Volume, record_event};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which etcd's alarms are read, and credentials that have failed are tried again.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
-const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The leader replaces single blocks before it responds.
+/// The response is small, but may wait behind uploads on a slow line.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// The leader replaces single blocks before it responds. A report that times out is repeated.
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 const ETCD_IS_FULL: &str = "etcd is out of space (alarm NOSPACE), so it can record no election; \
     compact and defragment it, then run `etcdctl alarm disarm`";

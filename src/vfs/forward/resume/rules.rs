@@ -7,7 +7,7 @@
 use crate::metadata::WriteMark;
 use crate::vfs::forward::call::{Attempt, CallNumber};
 
-/// What the leader knows when the change arrives.
+/// The leader's state at the arrival of a change.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::vfs::forward) struct Facts {
     /// The caller's mark for the file.

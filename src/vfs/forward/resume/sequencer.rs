@@ -266,7 +266,9 @@ impl Sequencer {
         take_over(&self.term, &turn, numbered.map(|one| one.client)).await?;
         let answer = self.executor.run(call).await?;
 
-        if let (Some(_), Answer::Number(copied)) = (numbered, &answer) {
+        if numbered.is_some()
+            && let Answer::Number(copied) = &answer
+        {
             save(&self.term, ino).await?;
             void_log(&self.term, &turn)?;
             self.add_receipt(numbered, *copied)?;
@@ -416,7 +418,9 @@ impl Sequencer {
             save(&self.term, ino).await?;
             return Ok(Answer::Synced(true));
         }
-        if let (Answer::Synced(true), Some(tenure)) = (&answer, before) {
+        if matches!(answer, Answer::Synced(true))
+            && let Some(tenure) = before
+        {
             self.term.files.note_synced(ino, tenure);
         }
         Ok(answer)

@@ -179,7 +179,7 @@ impl Term {
         Ok(())
     }
 
-    /// Ends the grace period once every client has reclaimed its state, or has been given up.
+    /// Ends the grace period once every client has reclaimed its state, or has expired.
     pub fn end_grace_if_complete(&self) -> Result<()> {
         let roster = self.roster.lock();
         if self.grace_ended.is_cancelled() || !roster.is_complete() {
