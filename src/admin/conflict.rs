@@ -165,7 +165,8 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     }
     let backends = open_readers(&specs, (&dir, &keys));
     let survey = Survey::run(volume.identity.id, &backends, &volume.bridge, SURVEY_DEADLINE);
-    let (recovered, _) = loaded.check(&namespace, &survey).map_err(failed)?;
+    let (recovered, _) =
+        loaded.without_further_patches().check(&namespace, &survey).map_err(failed)?;
     namespace.engine().persist().map_err(failed)?;
     drop((namespace, survey, backends));
     write_settings(&dir, &specs, &recovered.policy, &recovered.definitions)?;

@@ -9,6 +9,7 @@ use super::cut::capture::Captures;
 use super::handle::HandleTable;
 use super::node::NodeTable;
 use super::options::{VfsOptions, VfsParts};
+use super::write::awaited::AwaitedChains;
 use super::write::commit_queue::CommitQueue;
 use super::write::hash_queue::HashQueue;
 use super::write::stranded::StrandedFiles;
@@ -35,6 +36,7 @@ pub(crate) struct Shared {
     pub captures: Arc<Captures>,
     pub bursts: Arc<Bursts>,
     pub stranded: Arc<StrandedFiles>,
+    pub awaited: Arc<AwaitedChains>,
     pub hash_queue: Arc<HashQueue>,
     pub commit_queue: Arc<CommitQueue>,
 }
@@ -47,6 +49,7 @@ impl Shared {
             inode_cache: Arc::new(InodeCache::new(parts.options.cached_rows)),
             directory_cids: Arc::new(DirectoryCidCache::new(parts.options.cached_directories)),
             commit_queue: Arc::new(CommitQueue::new(parts.options.commit_bytes)),
+            awaited: Arc::new(AwaitedChains::new(&parts.namespace.chains)),
             options: Arc::new(parts.options),
             namespace: parts.namespace,
             store: parts.store,

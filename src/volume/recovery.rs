@@ -31,9 +31,9 @@ use crate::config::{Config, FileOwner, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
-    BlockCheck, Loss, LossList, NamedFiles, RecoverSource, Recovered, ReplicationError, Survey,
-    Surveyed, Unreadable, Unsent, Version, VolumeSummary, choose_volume, is_damage, load_newest,
-    recover_events, remove_unsent, unreadable, volumes_on_backend,
+    BlockCheck, Loss, LossList, NamedFiles, RecoverSource, Recovered, ReplicationError,
+    SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary, choose_volume,
+    is_damage, load_newest, recover_events, remove_unsent, unreadable, volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
@@ -358,7 +358,9 @@ fn load(
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
-    let unreadable = unreadable(&namespace, &reachable, &mut losses).map_err(failed)?;
+    let patches = SavedPatches::open(&checkpoints).map_err(failed)?;
+    let awaiting = patches.awaiting_files(&namespace.chains).map_err(failed)?;
+    let unreadable = unreadable(&namespace, &reachable, &awaiting, &mut losses).map_err(failed)?;
     losses.finish().map_err(failed)?;
     let gaps = Gaps {
         has_undone_changes: recovered.unsent != Unsent::default(),

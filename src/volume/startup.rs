@@ -400,7 +400,7 @@ impl Startup<'_> {
                     || (node.handover.is_none() && node_of(&spec.url).is_some())
             })
         };
-        // Without voters, an election fails if it gives up on any backend.
+        // Without voters, an election fails if any backend times out.
         let needs_all = self.is_elected() && !self.registry.voting.has_voters();
         let silence = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
         let attach = |spec: &BackendSpec| {
@@ -452,7 +452,10 @@ impl Startup<'_> {
                 Some((primary, _)) => one.opened = Err(alias_error(&primary)),
                 None => {}
             }
+            // A recovery never reaches the nodes' stores, and its report names them.
+            let is_expected = self.options.recovered.is_some() && node_of(&one.spec.url).is_some();
             if let Err(error) = &one.opened
+                && !is_expected
                 && !is_deferred(&one.spec)
                 && !(one.spec.is_removable() && Condition::Unplugged.is_cause_of(error))
             {
@@ -543,7 +546,7 @@ impl Startup<'_> {
         let journal = survey.read_journal();
         journal.copy.save_patches(&history.vector, &checkpoints)?;
         if journal.failures.is_empty() && survey.backends.len() == configured {
-            let lost = SavedPatches::open(&checkpoints)?.release_lost_chains(namespace)?;
+            let lost = SavedPatches::open(&checkpoints)?.settle_incomplete(&namespace.chains)?;
             if lost > 0 {
                 let files = counted(lost as u64, "file", "files");
                 (self.options.notify)(&format!("no backend has the latest changes to {files}"));

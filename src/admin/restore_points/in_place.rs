@@ -119,7 +119,9 @@ impl InPlace<'_, '_> {
                         walk.enter(pair);
                     }
                     (Some(old), Some(new))
-                        if old.has_content_of(new) && has_same_attributes(old, new) =>
+                        if old.has_content_of(new)
+                            && has_same_attributes(old, new)
+                            && !volume.vfs.write.recovery.awaits_patches(new.ino) =>
                     {
                         self.restore_flags(old, new)?;
                     }

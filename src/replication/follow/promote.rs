@@ -76,10 +76,8 @@ impl Follower {
             return Err(ReplicationError::WentDown);
         }
         let patches = self.save_patches(&history)?;
-        let incomplete = rewind_to_chains(namespace, &patches, survey)?;
-        if is_complete || absent_voters.is_some() {
-            patches.release_lost_chains(namespace)?;
-        }
+        let has_whole_journal = is_complete || absent_voters.is_some();
+        let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
         roll_back_open_files(namespace, &checked.unsent)?;
         let rolled_back =
             roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;

@@ -80,6 +80,11 @@ impl Head {
         self.journal.as_ref().map_or(Ok(false), |journal| journal.copy.has_inner_damage())
     }
 
+    /// Returns whether the patches of this head come from the journals of all surveyed backends.
+    pub fn has_read_journals(&self) -> bool {
+        self.journal.as_ref().is_some_and(|journal| !journal.copy.is_partial())
+    }
+
     pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self> {
         if *id == cid::of_nothing() {
             return Err(BackendError::new(ErrorKind::Corrupt, "the name is damaged").into());

@@ -1,14 +1,18 @@
 //! The file data of a downloaded journal, kept beside its checkpoint until it is replayed.
+//!
+//! A chain is replayed only with all of its patches. If some are missing, its file awaits them. Once
+//! the journal of every backend has been read, the chain is shortened to the patches that exist.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::record::{Edit, PREFIX_LEN, Prefix, Record};
-use crate::metadata::{Chain, Namespace};
+use crate::metadata::{Chain, Chains, MetadataError};
 use crate::replication::error::Result;
 use crate::runtime::if_exists;
+use crate::types::Ino;
 
 /// The name of the file in a checkpoint folder. It is a concatenation of records.
 pub(crate) const PATCH_FILE: &str = "patches";
@@ -67,7 +71,7 @@ impl SavedPatches {
     }
 
     pub fn has_all_of(&self, chain: &Chain) -> bool {
-        self.of(chain.id).len() as u64 >= chain.patches
+        self.of(chain.id).len() as u64 >= chain.patches.max(1)
     }
 
     /// Returns the bytes of an edit's ranges, in order.
@@ -77,12 +81,40 @@ impl SavedPatches {
         Ok(data)
     }
 
-    /// Removes the unreplayed chains that have no patch here, and returns their number.
-    pub fn release_lost_chains(&self, namespace: &Namespace) -> Result<usize> {
-        let mut lost = namespace.chains.unreplayed_chains()?;
-        lost.retain(|_, chain| self.of(chain.id).is_empty());
-        namespace.chains.release(&lost)?;
-        Ok(lost.len())
+    /// Returns the files whose unreplayed chains lack some patches.
+    pub fn awaiting_files(&self, chains: &Chains) -> Result<BTreeSet<Ino>, MetadataError> {
+        let unreplayed = chains.unreplayed_chains()?.into_iter();
+        Ok(unreplayed.filter(|(_, chain)| !self.has_all_of(chain)).map(|(ino, _)| ino).collect())
+    }
+
+    /// Makes a file's chain end with the last patch that is here, and returns it. A chain without a
+    /// patch is removed. If patches are missing, the caller must know that no backend has them.
+    pub fn settle(
+        &self,
+        chains: &Chains,
+        ino: Ino,
+        chain: &Chain,
+    ) -> Result<Option<Chain>, MetadataError> {
+        let edits = self.of(chain.id);
+        let Some(last) = edits.last() else {
+            chains.release(&[(ino, chain.clone())].into())?;
+            return Ok(None);
+        };
+
+        let patches = chain.patches.min(edits.len() as u64);
+        let settled = Chain { size: last.edit.size, patches, ..chain.clone() };
+        chains.put(ino, &settled)?;
+        Ok(Some(settled))
+    }
+
+    /// Settles every unreplayed chain that lacks patches, and returns their number.
+    pub fn settle_incomplete(&self, chains: &Chains) -> Result<usize, MetadataError> {
+        let mut incomplete = chains.unreplayed_chains()?;
+        incomplete.retain(|_, chain| !self.has_all_of(chain));
+        for (ino, chain) in &incomplete {
+            self.settle(chains, *ino, chain)?;
+        }
+        Ok(incomplete.len())
     }
 
     /// Deletes the file.

@@ -37,6 +37,8 @@ pub(crate) struct JournalCopy {
     torn_after: BTreeMap<WriterId, BTreeSet<u64>>,
     /// The records that were seen after damage in a segment, with what they change.
     after_damage: BTreeMap<(WriterId, u64), Changed>,
+    /// Some backend's journal could not be read.
+    is_partial: bool,
 }
 
 /// The records after a checkpoint.
@@ -79,6 +81,15 @@ impl JournalCopy {
             }
         }
         Ok(())
+    }
+
+    /// Notes that the records of a backend may be missing.
+    pub fn mark_partial(&mut self) {
+        self.is_partial = true;
+    }
+
+    pub fn is_partial(&self) -> bool {
+        self.is_partial
     }
 
     fn insert(&mut self, record: &Record) -> std::io::Result<()> {

@@ -147,17 +147,19 @@ fn presence<'s>(
     vec![Presence::Unknown; roots.len()]
 }
 
-/// Finds the files whose recorded replicas are all outside `reachable`.
+/// Finds the files whose recorded replicas are all outside `reachable`, and adds those that are
+/// `awaiting` patches.
 pub(crate) fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
+    awaiting: &BTreeSet<Ino>,
     losses: &mut LossList,
 ) -> Result<Unreadable> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
     let lacking =
         namespace.holdings.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
-    if lacking == 0 {
+    if lacking == 0 && awaiting.is_empty() {
         return Ok(report);
     }
     let mut linked = HashSet::new();
@@ -165,8 +167,12 @@ pub(crate) fn unreadable(
         let inode = namespace.inode(entry.ino)?;
         let root = inode.content.filter(|root| !is_self_contained(root));
         let record = root.map(|root| namespace.content(&root)).transpose()?.flatten();
-        let Some(record) = record else { return Ok(ControlFlow::Continue(())) };
-        let backends: Vec<_> = record.good_copies().map(|copy| copy.backend.clone()).collect();
+        let backends: Vec<_> = match record {
+            // No record says which journal has the patches.
+            _ if awaiting.contains(&entry.ino) => Vec::new(),
+            Some(record) => record.good_copies().map(|copy| copy.backend.clone()).collect(),
+            None => return Ok(ControlFlow::Continue(())),
+        };
         if backends.iter().any(is_reachable) || (inode.nlink > 1 && !linked.insert(entry.ino)) {
             return Ok(ControlFlow::Continue(()));
         }

@@ -121,8 +121,10 @@ pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<V
 pub(crate) struct Loaded {
     pub recovered: Recovered,
     checkpoints: PathBuf,
-    /// The journal of every backend was read, so a patch that is missing will not turn up.
-    has_whole_journal: bool,
+    /// The journal of every surveyed backend was read.
+    has_read_journals: bool,
+    /// The files do not await the patches that are missing.
+    is_last_chance: bool,
     /// Damage has cost records, which may have had acknowledged patches.
     has_damaged_journal: bool,
     /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
@@ -134,6 +136,11 @@ pub(crate) struct Loaded {
 }
 
 impl Loaded {
+    /// Makes do with the saved patches, for a tree that no mount will complete.
+    pub fn without_further_patches(self) -> Self {
+        Self { is_last_chance: true, ..self }
+    }
+
     /// Checks the replica records against the backends. A file whose content never reached a
     /// backend is rolled back to its previous content. Unless every backend has answered, that is
     /// left pending. Also returns whether that may have undone an acknowledged change.
@@ -150,16 +157,22 @@ impl Loaded {
     ) -> Result<(Recovered, bool)> {
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
-        if !is_conclusive || !self.is_covered_by(survey) {
+        let is_covered = self.is_covered_by(survey);
+        let has_whole_journal = self.is_last_chance || (is_covered && self.has_read_journals);
+        let may_find_patches = !has_whole_journal && namespace.chains.count() > 0;
+        if !is_conclusive || !is_covered || may_find_patches {
             unsent.clear();
             PendingRollback::begin(namespace)?;
         }
+
         let patches = SavedPatches::open(&self.checkpoints)?;
-        let incomplete = rewind_to_chains(namespace, &patches, survey)?;
-        if self.has_whole_journal {
-            patches.release_lost_chains(namespace)?;
+        let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
+        let mut rolled_back = roll_back(namespace, &unsent, &incomplete, losses)?;
+        for ino in patches.awaiting_files(&namespace.chains)? {
+            let changed_s = namespace.inode(ino)?.ctime.seconds;
+            rolled_back.has_undone_acknowledged |=
+                namespace.facts.has_unreplicated_acknowledgement(changed_s)?;
         }
-        let rolled_back = roll_back(namespace, &unsent, &incomplete, losses)?;
         self.recovered.unsent = rolled_back.unsent;
 
         let has_lost_patches =
@@ -226,8 +239,6 @@ pub(crate) fn load_newest(
                 let mut loaded = load_head(&tip, (namespace, checkpoints), false)?;
                 loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
                 loaded.has_lost_checkpoint = newest_damaged > tip.manifest.sequence;
-                loaded.has_whole_journal =
-                    unread.is_empty() && survey.backends.len() >= head.manifest.backends.len();
                 loaded.recovered.skipped.extend(unread);
                 if let Some(journal) = tip.journal {
                     loaded.recovered.skipped.extend(journal.damage);
@@ -323,7 +334,8 @@ pub(crate) fn load_head(
     Ok(Loaded {
         recovered,
         checkpoints: checkpoints.to_owned(),
-        has_whole_journal: false,
+        has_read_journals: head.has_read_journals(),
+        is_last_chance: false,
         has_damaged_journal: head.has_damaged_journal()?,
         lost_changes: None,
         lost_creations: Vec::new(),

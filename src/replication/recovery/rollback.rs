@@ -52,36 +52,44 @@ impl Unsent {
 
 /// Gives each file whose sealed content is on no surveyed backend the base of its chain, so that
 /// the patches are replayed. Returns the files that will still lack their latest changes.
+///
+/// Unless the journal `is_whole`, a chain that lacks patches is left as it is. Its file awaits them.
 pub(crate) fn rewind_to_chains(
     namespace: &Namespace,
     patches: &SavedPatches,
     survey: &Survey,
+    is_whole: bool,
 ) -> Result<HashSet<Ino>> {
     let mut incomplete = HashSet::new();
     for (ino, mut chain) in namespace.chains.all() {
         let Some(inode) = namespace.tree.linked_inode(ino)? else { continue };
-        let edits = patches.of(chain.id);
-        let mut is_whole = patches.has_all_of(&chain);
+        let has_all_patches = patches.has_all_of(&chain);
+        let mut has_all_changes = has_all_patches;
+
         if chain.is_sealed(&inode) {
             let sealed = inode.content.map(|root| namespace.content(&root)).transpose()?.flatten();
             let Some(sealed) = sealed else { continue };
             let is_surveyed = |id: &BackendId| survey.backends.iter().any(|one| one.id == *id);
             let is_readable =
                 sealed.is_here() || sealed.good_copies().map(|copy| &copy.backend).any(is_surveyed);
-            // An unreachable backend that has everything is better than part of a chain.
-            if is_readable || edits.is_empty() || (!is_whole && sealed.is_elsewhere()) {
+            has_all_changes &= chain.ends_at(inode.size, inode.mtime);
+
+            // An unreachable backend that has everything is better than part of the changes.
+            let has_better_copy = is_readable || (!has_all_changes && sealed.is_elsewhere());
+            if has_better_copy || patches.of(chain.id).is_empty() {
                 continue;
             }
             let rewound = unseal(&namespace.catalog, &namespace.chains, (ino, &inode), &chain)?;
             let Some(rewound) = rewound else { continue };
-            is_whole &= chain.ends_at(inode.size, inode.mtime);
             chain = rewound;
         }
-        if !is_whole {
-            incomplete.insert(ino);
+
+        if has_all_patches || is_whole {
+            patches.settle(&namespace.chains, ino, &chain)?;
+            if !has_all_changes {
+                incomplete.insert(ino);
+            }
         }
-        let size = edits.last().map_or(chain.size, |last| last.edit.size);
-        namespace.chains.put(ino, &Chain { size, ..chain })?;
     }
     Ok(incomplete)
 }

@@ -22,8 +22,8 @@ use crate::types::{BackendId, Cid, VolumeId};
 
 const JOURNAL_ATTEMPTS: usize = 4;
 
-/// What a cluster's node reads from each backend. An election waits for all of them, so it pays for
-/// every round trip to the slowest.
+/// The scope of a node's survey. An election waits for every backend, so it pays for each round trip
+/// to the slowest.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reading {
     /// The claims and the tombstone, but no head. It takes one round trip.
@@ -254,6 +254,7 @@ impl Survey {
             };
             if let Err(error) = read() {
                 tracing::warn!(%error, backend = %one.id, "cannot read the journal");
+                copy.mark_partial();
                 failures.push((one.id.clone(), error));
             }
         }

@@ -33,6 +33,7 @@ use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::read::fetched_blocks::FetchedBlocks;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
+use crate::vfs::write::awaited::AwaitedChains;
 use crate::vfs::write::commit::Committer;
 use crate::vfs::write::stranded::StrandedFiles;
 
@@ -60,6 +61,7 @@ component! {
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         handles: Arc<HandleTable> = Arc::clone(&shared.handles),
         stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
+        awaited: Arc<AwaitedChains> = Arc::clone(&shared.awaited),
         kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
         locks: Arc<FileLocks> = Arc::clone(&base.locks),
         following: Arc<FollowedTree> = Arc::clone(&base.following),
@@ -97,6 +99,7 @@ impl OpenFiles {
         rebuilt: Option<RetainedBlocks>,
     ) -> Result<HandleId> {
         self.stranded.refuse_held(Some(ino))?;
+        self.awaited.refuse(ino)?;
         let view = self.following.stable_view();
         let node = self.inodes.node(ino)?;
         drop(view);

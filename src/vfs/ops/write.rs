@@ -29,6 +29,7 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::{BaseContent, ContentReader};
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
+use crate::vfs::write::awaited::AwaitedChains;
 use crate::vfs::write::backpressure::Backpressure;
 use crate::vfs::write::hash_queue::HashQueue;
 use crate::vfs::write::write_behind::LeafHasher;
@@ -50,6 +51,7 @@ component! {
         handles: Arc<HandleTable> = Arc::clone(&shared.handles),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         bursts: Arc<Bursts> = Arc::clone(&shared.bursts),
+        awaited: Arc<AwaitedChains> = Arc::clone(&shared.awaited),
         hash_queue: Arc<HashQueue> = Arc::clone(&shared.hash_queue),
         budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
         locks: Arc<FileLocks> = Arc::clone(&base.locks),
@@ -198,9 +200,11 @@ impl FileWriter {
         size: u64,
         seen: Option<&AtomicU64>,
     ) -> Result<()> {
+        self.awaited.refuse(node.ino)?;
         if size > 0 {
             node.failures.lock().deliver(seen)?;
         }
+
         let before = node.row();
         if size < before.size {
             self.restore_points.before_removal(&before);

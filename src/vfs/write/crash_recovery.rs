@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use rustix::io::Errno;
 
+use super::awaited::AwaitedChains;
 use super::commit::Committer;
 use super::staged::Flusher;
 use super::stranded::StrandedFiles;
@@ -57,6 +58,7 @@ component! {
         captures: Arc<Captures> = Arc::clone(&shared.captures),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
+        awaited: Arc<AwaitedChains> = Arc::clone(&shared.awaited),
         kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
         budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
         inodes: Arc<Inodes> = Arc::clone(&base.inodes),
@@ -67,13 +69,15 @@ component! {
 }
 
 impl CrashRecovery {
-    /// Stages every chain that has saved patches. Needs no backend, and can be repeated after a crash.
+    /// Stages every chain whose patches are all saved. The files of the others await theirs. Needs no
+    /// backend, and can be repeated after a crash.
     pub fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains =
             if patches.is_empty() { Vec::new() } else { self.chains.staged_chains()? };
+        self.awaited.begin(patches.awaiting_files(&self.chains)?);
         for (ino, chain) in self.chains.unreplayed_chains()? {
-            if !patches.of(chain.id).is_empty() {
+            if patches.has_all_of(&chain) {
                 let staging = self.replay_chain(ino, &chain, &patches)?;
                 self.record_replayed(ino, &chain, &staging)?;
                 failpoint::reach("journal.replay.staged");
@@ -95,15 +99,14 @@ impl CrashRecovery {
 
     /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means that
     /// no further patches will turn up, so the others are adopted as they are.
-    pub fn repair_held_files(&self, is_final: bool) -> Result<()> {
-        let patches = SavedPatches::open(self.checkpointer.dir())?;
+    pub fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
         let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
             let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().is_dirty());
             let found = staged_chains.iter().find(|(one, ..)| *one == ino && !is_rewritten);
             if let Some((_, chain, staged)) = found {
-                if self.can_rebuild(ino, chain, staged, &patches)? {
-                    self.rebuild_staged(ino, chain, staged, &patches)?;
+                if self.can_rebuild(ino, chain, staged, patches)? {
+                    self.rebuild_staged(ino, chain, staged, patches)?;
                 } else if !is_final {
                     continue;
                 }
@@ -117,7 +120,76 @@ impl CrashRecovery {
             }
             self.stranded.release(ino);
         }
-        Ok(patches.remove()?)
+        Ok(())
+    }
+
+    /// Replays the chains that `patches` complete, and lets their files be opened. If `is_final`, the
+    /// other files get the patches that exist. Returns those, which have lost changes.
+    pub fn replay_awaited(&self, patches: &SavedPatches, is_final: bool) -> Result<Vec<Ino>> {
+        let mut rolled_back = Vec::new();
+        for ino in self.awaited.files() {
+            if let Some(chain) = self.chains.get(ino) {
+                let is_complete = patches.has_all_of(&chain);
+                if !is_complete && !is_final {
+                    continue;
+                }
+                if self.replay_unless_replaced(ino, &chain, patches)? && !is_complete {
+                    rolled_back.push(ino);
+                }
+            }
+            self.awaited.end(ino);
+        }
+        Ok(rolled_back)
+    }
+
+    /// Gives a file the saved patches of its chain. Returns false if it was removed or rewritten.
+    fn replay_unless_replaced(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        patches: &SavedPatches,
+    ) -> Result<bool> {
+        let node = match self.inodes.node(ino) {
+            Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(false),
+            node => node?,
+        };
+        let mut state = node.state.write();
+        let is_on_base = self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode));
+        let is_replayed = is_on_base && !state.is_dirty();
+
+        if is_replayed && let Some(chain) = patches.settle(&self.chains, ino, chain)? {
+            self.captures.before_change(ino, &mut state);
+            self.adopt_chain(&node, &mut state, &chain, patches)?;
+        }
+        let is_dirty = state.is_dirty();
+        drop(state);
+
+        self.db.persist()?;
+        if is_replayed && is_dirty {
+            self.committer.commit_later(&node);
+        }
+        self.nodes.retire(&node);
+        self.inodes.forget_directory_cids();
+        self.kernel.invalidate_attributes(ino);
+        Ok(is_replayed)
+    }
+
+    /// Makes the patches of a chain the uncommitted changes of its file.
+    fn adopt_chain(
+        &self,
+        node: &Arc<Node>,
+        state: &mut NodeState,
+        chain: &Chain,
+        patches: &SavedPatches,
+    ) -> Result<()> {
+        let replayed = self.replay_chain(node.ino, chain, patches)?;
+        let staged = self.record_replayed(node.ino, chain, &replayed)?;
+        drop(replayed);
+
+        let sizes = (staged.size, staged.base_size, state.record().size);
+        let options = self.budget.staging_options();
+        let staging = self.store.adopt(node.ino, sizes, &staged.pages, options)?;
+        self.adopt_staging(node, state, staging, chain.mtime)
     }
 
     /// Returns whether the journal has all recorded changes of a staging file. For a damaged one, it
@@ -255,7 +327,7 @@ impl CrashRecovery {
             && let Some(chain) = unseal(&self.catalog, &self.chains, (ino, &inode), &sealed)?
         {
             self.discard_staged(&node, &mut state)?;
-            unsealed = Some(chain);
+            unsealed = patches.settle(&self.chains, ino, &chain)?;
             let is_whole = patches.has_all_of(&sealed) && sealed.ends_at(inode.size, inode.mtime);
             if is_whole { Rollback::Rebuilt } else { Rollback::Restored }
         } else if restore_fallback(&self.catalog, &self.fallbacks, ino, &inode)? {
@@ -269,12 +341,7 @@ impl CrashRecovery {
         self.inode_cache.invalidate(ino);
         state.apply_stored_record(inode);
         if let Some(chain) = &unsealed {
-            let staged =
-                self.record_replayed(ino, chain, &self.replay_chain(ino, chain, patches)?)?;
-            let sizes = (staged.size, staged.base_size, state.record().size);
-            let options = self.budget.staging_options();
-            let staging = self.store.adopt(ino, sizes, &staged.pages, options)?;
-            self.adopt_staging(&node, &mut state, staging, chain.mtime)?;
+            self.adopt_chain(&node, &mut state, chain, patches)?;
         }
         drop(state);
 
@@ -320,6 +387,15 @@ impl CrashRecovery {
     /// Returns the files that cannot be opened until a backend's journal repairs them.
     pub fn held_files(&self) -> Vec<Ino> {
         self.stranded.held()
+    }
+
+    /// Returns the files that cannot be opened until their latest patches are found or known to be lost.
+    pub fn awaiting_files(&self) -> Vec<Ino> {
+        self.awaited.files()
+    }
+
+    pub fn awaits_patches(&self, ino: Ino) -> bool {
+        self.awaited.contains(ino)
     }
 
     /// Adopts the staged data that a crash left, and queues it for commit.

@@ -1,5 +1,6 @@
 //! The write path: from staged bytes to durable, content-addressed blocks.
 
+pub(super) mod awaited;
 pub(super) mod backpressure;
 mod batch_delay;
 pub(super) mod blocked_commits;

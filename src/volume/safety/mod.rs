@@ -198,7 +198,8 @@ impl Assessor {
             has_content: stats.files > 0 || stats.directories > 1,
             total_files: stats.files.max(coverage.files(|_| true)),
             counts_versions: coverage.files(|_| true) > stats.files,
-            unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places)),
+            unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places))
+                + self.vfs.write.recovery.awaiting_files().len() as u64,
             lost_files: coverage
                 .files(|one| is_unreadable(one, &places) && !is_on_unplugged_disk(one)),
             damaged_files: self.vfs.write.recovery.held_files().len() as u64,

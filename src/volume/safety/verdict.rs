@@ -190,7 +190,8 @@ fn behind_the_journal(facts: &SafetyFacts) -> Option<String> {
     (facts.unreplayed_files > 0).then(|| {
         let files = files_have(facts.unreplayed_files);
         format!(
-            "{files} newer changes in a backend's journal; a mount with all backends loads them."
+            "{files} changes that only a backend's journal has. Connect every backend, or remove \
+             a lost one with `cairn backend remove ID --force`."
         )
     })
 }

@@ -1,6 +1,7 @@
 //! Completes the work that a recovery or a crash has left to the mount:
 //!
-//! - the repair of damaged staging files from the journal of a backend that was unreachable;
+//! - the repair of damaged staging files, and the replay of incomplete chains, from the journal of a
+//!   backend that was unreachable;
 //! - the rollback, once every backend has answered or has been removed;
 //! - the search for the blocks of large files.
 
@@ -17,7 +18,7 @@ use crate::replication::{
 };
 use crate::runtime::{Clock, Next, Schedule, Worker};
 use crate::types::error::{Result, failed};
-use crate::types::{BackendId, Cid, VolumeId};
+use crate::types::{BackendId, Cid, Ino, VolumeId};
 use crate::vfs::{Rollback, Vfs};
 use crate::volume::handle::Volume;
 
@@ -90,8 +91,12 @@ impl RecoveryWorker {
 
     /// A note that cannot be read counts as present, so that the attempt reports the error.
     fn awaits_backends(&self) -> bool {
-        !self.vfs.write.recovery.held_files().is_empty()
-            || PendingRollback::exists(&self.namespace).unwrap_or(true)
+        self.awaits_journal() || PendingRollback::exists(&self.namespace).unwrap_or(true)
+    }
+
+    fn awaits_journal(&self) -> bool {
+        let recovery = &self.vfs.write.recovery;
+        !recovery.held_files().is_empty() || !recovery.awaiting_files().is_empty()
     }
 
     fn awaits_block_check(&self) -> bool {
@@ -105,7 +110,7 @@ impl RecoveryWorker {
 
     /// Repairs and rolls back what it can. Returns false if it has to be tried again.
     pub fn attempt(&self, remove: RemoveFile<'_>) -> bool {
-        let repaired = self.repair_held_files();
+        let repaired = self.repair_from_journal();
         let rolled_back = self.try_complete(remove);
         repaired.and_then(|repaired| Ok(rolled_back? && repaired)).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot complete the recovery; retrying later");
@@ -113,18 +118,46 @@ impl RecoveryWorker {
         })
     }
 
-    fn repair_held_files(&self) -> Result<bool> {
-        if self.vfs.write.recovery.held_files().is_empty() {
+    fn repair_from_journal(&self) -> Result<bool> {
+        if !self.awaits_journal() {
             return Ok(true);
         }
+
         let mut survey = self.survey();
         let journal = survey.read_journal();
         let history = self.checkpointer.history();
         journal.copy.save_patches(&history.vector, self.checkpointer.dir()).map_err(failed)?;
         let is_final =
             journal.failures.is_empty() && survey.backends.len() == self.registry.specs().len();
-        self.vfs.write.recovery.repair_held_files(is_final).map_err(failed)?;
-        Ok(self.vfs.write.recovery.held_files().is_empty())
+        let patches = SavedPatches::open(self.checkpointer.dir()).map_err(failed)?;
+
+        let recovery = &self.vfs.write.recovery;
+        recovery.repair_held_files(&patches, is_final).map_err(failed)?;
+        let rolled_back = recovery.replay_awaited(&patches, is_final).map_err(failed)?;
+        self.report_rolled_back(&rolled_back)?;
+        patches.remove().map_err(failed)?;
+        Ok(!self.awaits_journal())
+    }
+
+    fn report_rolled_back(&self, files: &[Ino]) -> Result<()> {
+        let mut unsent = Unsent::default();
+        for ino in files {
+            if let Some(path) = self.namespace.path_of(*ino).map_err(failed)? {
+                unsent.earlier.add_path(&path);
+            }
+        }
+        self.report(&unsent)
+    }
+
+    fn report(&self, unsent: &Unsent) -> Result<()> {
+        for (subject, detail) in unsent.events() {
+            self.events.emit(EventKind::WriteLost, subject, &detail);
+        }
+        self.events.flush();
+        if *unsent == Unsent::default() {
+            return Ok(());
+        }
+        excuse_losses(&self.namespace).map_err(failed)
     }
 
     /// Looks for the blocks of some more files. Returns false after an error.
@@ -185,13 +218,10 @@ impl RecoveryWorker {
             }
         }
         let advice = "its data is on no backend; delete it, or restore it from a backup";
-        for (subject, detail) in unsent.events().chain(unreadable.events(advice)) {
+        for (subject, detail) in unreadable.events(advice) {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
-        self.events.flush();
-        if unsent != Unsent::default() {
-            excuse_losses(&self.namespace).map_err(failed)?;
-        }
+        self.report(&unsent)?;
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
         patches.remove().map_err(failed)?;

@@ -15,7 +15,7 @@ use crate::support::{
 };
 
 /// A volume without periodic checkpoints, so that only the journal can have recent changes.
-fn volume_on<'w>(world: &'w World, urls: &[String], policy: &str) -> Volume<'w> {
+pub(super) fn volume_on<'w>(world: &'w World, urls: &[String], policy: &str) -> Volume<'w> {
     let volume = world.volume_on(urls, policy);
     volume.set(&["checkpoint.delta_interval_s=3600", "commit.replicate_open_s=3600"]);
     volume
@@ -39,7 +39,7 @@ fn armed(volume: &Volume<'_>, point: &str, words: &[&str]) -> Run {
 }
 
 /// Returns the segments of a directory backend, without fences.
-fn segments(backend: &Path) -> Vec<PathBuf> {
+pub(super) fn segments(backend: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(backend.join("journal")).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries.map(|entry| entry.path()).collect();
     found.retain(|path| fs::metadata(path).is_ok_and(|found| found.len() != 7));
@@ -47,11 +47,11 @@ fn segments(backend: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn line(n: usize) -> String {
+pub(super) fn line(n: usize) -> String {
     format!("entry {n:06}\n")
 }
 
-fn lines(count: usize) -> String {
+pub(super) fn lines(count: usize) -> String {
     (0..count).map(line).collect()
 }
 
@@ -285,61 +285,6 @@ fn unsent_sealed_file_is_rebuilt_from_its_base_after_gc() {
     lose_disk(&volume, &world.backend_url("b"));
     let mount = volume.mount();
     assert!(fs::read(mount.path("f")).unwrap() == bytes);
-}
-
-/// Syncs ten lines, and recovers from "b" while "c" is away. The log is sealed but uploaded to
-/// neither, and only "c" has its patches, as if "b" had just been added.
-fn recover_without_the_patches(world: &World) -> Volume<'_> {
-    let volume = volume(world, &["b", "c"]);
-    volume.set(&["restore_points.interval_s=0"]);
-    let mount = volume.mount();
-
-    // In another process, because each command below would close a copy of the descriptor.
-    let script = "import os,sys\nf=os.open('mnt/log', os.O_WRONLY|os.O_CREAT)\n\
-        for n in range(10): os.write(f, b'entry %06d\\n' % n); os.fsync(f)\n\
-        open('synced', 'w'); sys.stdin.read()";
-    let mut holder = world.command("python3");
-    let mut holder =
-        holder.args(["-c", script]).stdin(std::process::Stdio::piped()).spawn().unwrap();
-    wait_until("the lines are synced", || world.path("synced").exists());
-    volume.cairn(&["queue", "pause"]).ok();
-    volume.cairn(&["checkpoint", "--now"]).ok();
-    mount.kill();
-    holder.wait().unwrap();
-
-    fs::remove_dir_all(world.path("b/journal")).unwrap();
-    fs::rename(world.path("c"), world.path("c.away")).unwrap();
-    lose_disk(&volume, &world.backend_url("b"));
-    volume
-}
-
-#[test]
-fn unsent_sealed_file_is_rebuilt_from_a_backend_that_returns_late() {
-    for returns_before_the_mount in [true, false] {
-        let world = World::mountable();
-        let volume = recover_without_the_patches(&world);
-        volume.set(&["replication.probe_interval_s=1"]);
-
-        let reconnect = || fs::rename(world.path("c.away"), world.path("c")).unwrap();
-        if returns_before_the_mount {
-            reconnect();
-        }
-        let mount = volume.mount();
-        if !returns_before_the_mount {
-            assert!(fs::read(mount.path("log")).is_err());
-            reconnect();
-        }
-        wait_until("the log is readable or gone", || {
-            fs::read(mount.path("log")).is_ok() || !mount.path("log").exists()
-        });
-        assert_eq!(fs::read_to_string(mount.path("log")).unwrap(), lines(10));
-
-        volume.cairn(&["sync"]).ok();
-        mount.kill();
-        lose_disk(&volume, &world.backend_url("b"));
-        let mount = volume.mount();
-        assert_eq!(fs::read_to_string(mount.path("log")).unwrap(), lines(10));
-    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod damaged_backend;
 mod damaged_metadata;
 mod failpoints;
 mod journal;
+mod late_journal;
 mod no_space;
 mod ownership;
 mod point_data;

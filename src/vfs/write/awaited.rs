@@ -1,0 +1,53 @@
+//! Tracks the files whose latest synced changes may be in a journal that has not been read.
+//!
+//! After a recovery without some backend, a file's chain can lack patches. Such a file cannot be
+//! opened, or a program would continue from an outdated state. It can be deleted or replaced.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::metadata::Chains;
+use crate::replication::ReplicationError;
+use crate::types::Ino;
+use crate::vfs::error::Result;
+
+pub(crate) struct AwaitedChains {
+    chains: Arc<Chains>,
+    files: Mutex<BTreeSet<Ino>>,
+}
+
+impl AwaitedChains {
+    pub fn new(chains: &Arc<Chains>) -> Self {
+        Self { chains: Arc::clone(chains), files: Mutex::default() }
+    }
+
+    pub fn begin(&self, files: BTreeSet<Ino>) {
+        *self.files.lock() = files;
+    }
+
+    pub fn end(&self, ino: Ino) {
+        self.files.lock().remove(&ino);
+    }
+
+    /// Returns the files that still wait. One that was deleted or replaced has lost its chain.
+    pub fn files(&self) -> Vec<Ino> {
+        let mut files: Vec<Ino> = self.files.lock().iter().copied().collect();
+        files.retain(|ino| self.chains.get(*ino).is_some());
+        files
+    }
+
+    pub fn contains(&self, ino: Ino) -> bool {
+        self.files.lock().contains(&ino)
+    }
+
+    /// Fails if the file waits.
+    pub fn refuse(&self, ino: Ino) -> Result<()> {
+        if !self.contains(ino) {
+            return Ok(());
+        }
+        let text = "the file's latest changes may be on an unreachable backend; see `cairn status`";
+        Err(ReplicationError::Io(std::io::Error::other(text)).into())
+    }
+}
