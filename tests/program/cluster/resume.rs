@@ -3,17 +3,15 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use rusqlite::Connection;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Signal, kill_process};
 
-use super::forwarding::{NAMES, mount, open, three};
-use super::site::{Site, pause};
-use crate::support::{Mount, Random, World, require_programs, run, seed, wait_until};
+use super::forwarding::{open, three};
+use super::site::Site;
+use crate::support::{Mount, Random, World, require_programs, wait_until};
 
 /// Everything that a job can have which is not on the stores.
 struct Job {
@@ -217,121 +215,6 @@ fn replay_meets_no_later_limit_and_keeps_times() {
     assert_eq!(modified(), before);
     drop(homeless);
     a.kill_leftovers();
-}
-
-/// Each runs in an empty directory, with the inputs in `$1`, and prints its result.
-const JOBS: [&str; 5] = [
-    r#"git clone -q --no-hardlinks "$1/repository" clone && cd clone && git fsck && git status -s &&
-       git ls-files -z | xargs -0 cksum"#,
-    r#"tar xf "$1/tree.tar" && find tree -type f -printf '%p %m %s %T@\n' | sort && cat tree/*/* | cksum"#,
-    r#"cp "$1/Makefile" . && make -s -j2 >log 2>&1 && sort log && cksum all"#,
-    r#"python3 -c 'import sqlite3
-db = sqlite3.connect("db", isolation_level=None)
-db.execute("create table t(n, data)")
-for n in range(15): db.execute("insert into t values (?, zeroblob(3000))", (n,))
-print(db.execute("select group_concat(n) from t").fetchall(), db.execute("pragma integrity_check").fetchall())'"#,
-    r"echo 0 >count && for worker in 1 2; do
-          for _ in 1 2 3 4 5 6; do
-              flock lock sh -ec 'n=$(cat count); echo $n >>seen; echo $((n + 1)) >count' || echo failed
-          done &
-      done; wait; cat count seen",
-];
-
-const INPUTS: &str = r"
-for d in 1 2 3; do
-    mkdir -p tree/$d
-    for f in 1 2 3 4 5 6; do seq $((d * f * 500)) >tree/$d/$f; done
-done
-seq 400000 >tree/3/large
-tar cf tree.tar tree
-cp -r tree repository && cd repository && git init -q && git add . &&
-    git -c user.name=test -c user.email=test@example.org commit -qm first && cd ..
-printf 'all: 1.o 2.o 3.o 4.o 5.o 6.o\n\tcat $^ >$@\n%%.o:\n\tseq $*0000 >$@.tmp; mv $@.tmp $@; echo $@\n' >Makefile
-";
-
-fn run_job(world: &World, job: usize, dir: &Path) -> (i32, String, String) {
-    let script = format!("mkdir \"$2\" && cd \"$2\" && ( {} ) && cd / && rm -r \"$2\"", JOBS[job]);
-    let mut command = world.command("sh");
-    command.args(["-c", &script, "job"]).arg(world.path("inputs")).arg(dir);
-    let result = run(command, Duration::from_mins(10));
-    (result.code, result.stdout, result.stderr)
-}
-
-/// Sets its flag when it is dropped, also by a panic.
-struct Raise<'f>(&'f AtomicBool);
-
-impl Drop for Raise<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// `CAIRN_FAULTS` sets how often the leader dies, freezes or hands over.
-#[test]
-fn real_jobs_give_the_results_of_a_local_disk_through_faults() {
-    let world = World::mountable();
-    require_programs(&["git", "make", "python3", "flock"]);
-    let site = Site::start(&world);
-    let [a, b, c] = three(&site);
-    let mut leaders = [Some(a), Some(b)];
-    world.run_ok("sh", &["-ec", &format!("mkdir inputs; cd inputs; {INPUTS}")]);
-    let expected = [0, 1, 2, 3, 4].map(|job| run_job(&world, job, &world.path("reference")));
-    assert!(expected.iter().all(|(code, ..)| *code == 0), "{expected:?}");
-
-    let faults = std::env::var("CAIRN_FAULTS").map_or(3, |text| text.parse().unwrap());
-    let finished = AtomicU64::default();
-    let stop = AtomicBool::default();
-    let mut random = Random::new(seed());
-    let mut handovers = Vec::new();
-    std::thread::scope(|scope| {
-        let _stop = Raise(&stop);
-        for (job, expected) in expected.iter().enumerate() {
-            let dir = c.path(&format!("job-{job}"));
-            let (world, stop, finished) = (&world, &stop, &finished);
-            scope.spawn(move || {
-                let _stop = Raise(stop);
-                while !stop.load(Ordering::Relaxed) {
-                    assert_eq!(&run_job(world, job, &dir), expected, "job {job}");
-                    finished.fetch_add(1, Ordering::Relaxed);
-                }
-            });
-        }
-
-        for round in (0..faults).take_while(|_| !stop.load(Ordering::Relaxed)) {
-            let old = round % 2;
-            let next = NAMES[1 - old];
-            pause(random.below(1000));
-            eprintln!("seed {}, fault {round} after {finished:?} jobs", seed());
-
-            if round % 3 == 2 {
-                let start = Instant::now();
-                site.cairn(next, &["cluster", "promote"]).ok();
-                fs::create_dir(c.path(&format!("after-{round}"))).unwrap();
-                handovers.push(start.elapsed());
-            } else {
-                let pid = leaders[old].as_ref().unwrap().pid();
-                let dies = round % 3 == 0;
-                kill_process(pid, if dies { Signal::KILL } else { Signal::STOP }).unwrap();
-                site.depose_for(next);
-                site.revoke(NAMES[old]);
-                wait_until("the next node leads", || site.status(next)["leader"] == next);
-                if dies {
-                    leaders[old].take().unwrap().kill_leftovers();
-                    leaders[old] = Some(mount(&site, NAMES[old]));
-                } else {
-                    kill_process(pid, Signal::CONT).unwrap();
-                }
-            }
-
-            let states = NAMES.map(|node| if node == next { "leader" } else { "follower" });
-            site.await_states(next, &states);
-            site.await_stores(next, &["in_sync"; 3]);
-        }
-    });
-
-    let conflicts = site.cairn("c", &["--json", "conflict", "ls"]).ok().json();
-    assert_eq!(conflicts["conflicts"], serde_json::json!([]));
-    println!("{finished:?} jobs through {faults} faults; the handovers took {handovers:?}");
 }
 
 #[test]

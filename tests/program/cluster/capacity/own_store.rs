@@ -1,29 +1,16 @@
-//! The bytes that a node's reads take from the network.
+//! The bytes that a node's reads take from the network, on the guide's three machines.
 
-use std::fs;
+use std::path::Path;
 
 use crate::cluster::etcd::require_etcd;
-use crate::cluster::hosts::{Cluster, NODES};
-use crate::cluster::network::Network;
-use crate::cluster::site::write_synced;
-use crate::support::{PATIENCE, Random, World, run, wait_until};
+use crate::cluster::security::guide::{FOUNDERS, Lab};
+use crate::support::World;
 
-const READER: usize = 2;
+const SIZE: usize = 32 * (512 << 10) + 3 * (20 << 20);
 
-/// Ends the daemons, even if the test panics.
-struct Running<'w>(Cluster<'w>);
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        self.0.stop();
-    }
-}
-
-/// Returns the bytes that a host's network interface has received.
-fn received(cluster: &Cluster<'_>, host: usize) -> usize {
-    let mut command = cluster.network.command(host, "cat");
-    command.arg("/proc/self/net/dev");
-    let table = run(command, PATIENCE).ok().stdout;
+/// Returns the bytes that a machine's network interface has received, including etcd's.
+fn received(lab: &Lab<'_>, host: usize) -> usize {
+    let table = lab.on(host, "cat /proc/self/net/dev").ok().stdout;
     table.split_once("eth0:").unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
 }
 
@@ -31,35 +18,24 @@ fn received(cluster: &Cluster<'_>, host: usize) -> usize {
 fn node_reads_sealed_files_from_its_own_store() {
     require_etcd();
     let world = World::mountable();
-    let network = Network::create(&world, NODES.end);
-    let Running(cluster) = &Running(Cluster::start(&world, network, 0..1, |world, node| {
-        ["--cache-size", "64MiB", "--store", &world.text(&format!("n{node}.store"))]
-            .map(str::to_owned)
-    }));
-    NODES.for_each(|node| cluster.mount(node));
-    wait_until("the stores vote", || {
-        cluster.cairn(0, &["cluster", "status"]).stdout.contains("in sync: 3 of 3")
-    });
+    let lab = Lab::boot(&world, Path::new("/usr/bin"));
+    lab.start_secure_etcd();
+    FOUNDERS.for_each(|host| lab.mount(host, "--cache-size 64MiB"));
+    let leader = lab.await_leader();
+    let reader = (leader + 1) % FOUNDERS.len();
 
     // They exceed the cache, so the second round downloads them again.
-    let mut random = Random::new(1);
-    let sizes = [512 << 10; 32].into_iter().chain([20 << 20; 3]);
-    let files: Vec<Vec<u8>> = sizes.map(|size| random.bytes(size)).collect();
-    let path = |node: usize, name: usize| cluster.mountpoint(node).join(name.to_string());
-    for (name, data) in files.iter().enumerate() {
-        write_synced(&path(0, name), data).unwrap();
-    }
-    cluster.cairn(0, &["sync"]).ok();
-    write_synced(&path(0, files.len()), "marker").unwrap();
-    wait_until("the reader has every name", || path(READER, files.len()).exists());
+    let write = "mkdir ../files; cd ../files
+        for name in $(seq 32); do head -c 512K /dev/urandom >small-$name; done
+        for name in $(seq 3); do head -c 20M /dev/urandom >large-$name; done
+        cp -r . /srv/lab/files; cairn sync /srv/lab; echo >/srv/lab/marker";
+    lab.on(leader, write).ok();
+    lab.await_success(reader, "test -e /srv/lab/marker");
 
-    let before = received(cluster, READER);
-    for (name, data) in files.iter().enumerate().chain(files.iter().enumerate()) {
-        assert!(fs::read(path(READER, name)).unwrap() == *data, "{name}");
-    }
-    let crossed = received(cluster, READER) - before;
+    let before = received(&lab, reader);
+    lab.on(reader, "for _ in 1 2; do diff -r ../files /srv/lab/files; done").ok();
+    let crossed = received(&lab, reader) - before;
 
-    let size: usize = files.iter().map(Vec::len).sum();
-    println!("{crossed} bytes crossed the network while files of {size} bytes were read twice");
-    assert!(crossed < size / 20);
+    println!("{crossed} bytes crossed the network while files of {SIZE} bytes were read twice");
+    assert!(crossed < SIZE / 20);
 }

@@ -4,11 +4,13 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::cluster::etcd::{Process, require_etcd};
 use crate::cluster::network::{Network, address};
+use crate::cluster::site::pause;
 use crate::support::{PATIENCE, Run, World, installed, run, wait_until};
 
 const GUIDE: &str = include_str!("../../../../src/docs/guide/cluster.md");
@@ -91,6 +93,11 @@ impl<'w> Lab<'w> {
     /// Runs a script as root, in the machine's home directory.
     #[must_use = "check the exit code"]
     pub fn on(&self, host: usize, script: &str) -> Run {
+        self.on_within(host, script, PATIENCE)
+    }
+
+    #[must_use = "check the exit code"]
+    pub fn on_within(&self, host: usize, script: &str, deadline: Duration) -> Run {
         let id = self.machines[host].id();
         let home = self.world.path(NAMES[host]);
         let mut command = self.world.command("nsenter");
@@ -98,7 +105,7 @@ impl<'w> Lab<'w> {
         command.arg(format!("--pid=/proc/{id}/ns/pid_for_children"));
         command.args(["sh", "-ec", &format!("cd; {script}")]).env_clear().env("HOME", home);
         command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.world.text("bin")));
-        run(command, PATIENCE)
+        run(command, deadline)
     }
 
     pub fn await_success(&self, host: usize, script: &str) {
@@ -121,6 +128,32 @@ impl<'w> Lab<'w> {
         self.await_success(0, &step("endpoint health"));
     }
 
+    /// Starts etcd as the guide of release 95125673 showed, and returns its script for mounting.
+    pub fn start_open_etcd(&self) -> String {
+        let peers = FOUNDERS.map(|host| format!("{}=http://{}:2380", NAMES[host], address(host)));
+        let peers = peers.collect::<Vec<_>>().join(",");
+        for host in FOUNDERS {
+            let settings = format!(
+                "ETCD_NAME={}\nETCD_DATA_DIR=/var/lib/etcd/lab\n\
+             ETCD_INITIAL_ADVERTISE_PEER_URLS=http://{1}:2380\n\
+             ETCD_ADVERTISE_CLIENT_URLS=http://{1}:2379\n\
+             ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380\n\
+             ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379\nETCD_INITIAL_CLUSTER={peers}\n",
+                NAMES[host],
+                address(host)
+            );
+            let start =
+                format!("echo '{settings}' >/etc/default/etcd; systemctl --no-block restart etcd");
+            self.on(host, &start).ok();
+        }
+        self.await_success(0, "etcdctl endpoint health");
+        let url = format!("etcd://{}/lab", FOUNDERS.map(address).collect::<Vec<_>>().join(","));
+        format!(
+            "mkdir -p /srv/lab /var/lib/cairn
+         cairn mount /srv/lab --volume /var/lib/cairn/lab --cluster {url} --store /mnt/disk/lab"
+        )
+    }
+
     pub fn start_secure_cluster(&self) {
         self.start_secure_etcd();
         for host in FOUNDERS {
@@ -128,6 +161,37 @@ impl<'w> Lab<'w> {
             assert!(!mounted.stderr.contains("is open"), "{mounted:?}");
         }
         self.await_stores(3);
+    }
+
+    /// Mounts as step 3 of the guide does, with further `options`.
+    pub fn mount(&self, host: usize, options: &str) {
+        let store = "--store /mnt/disk/lab";
+        self.on(host, &step(store).replace(store, &format!("{store} {options}"))).ok();
+    }
+
+    /// Waits until one founder leads, the others follow, and all stores vote. Returns the leader.
+    pub fn await_leader(&self) -> usize {
+        let mut leader = None;
+        wait_until("one machine leads, and the others follow", || {
+            // Each status is a process and a request to every node, which must not starve them.
+            pause(150);
+            let status = self.on(FOUNDERS.end - 1, "cairn --json cluster status /srv/lab");
+            let status = status.ok().json();
+            let states = |list: &str| -> Vec<Value> {
+                status[list]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .map(|one| one["state"].clone())
+                    .collect()
+            };
+
+            let nodes = states("nodes");
+            leader = nodes.iter().position(|state| state == "leader");
+            let followers = nodes.iter().filter(|state| *state == "follower").count();
+            leader.is_some() && followers == 2 && states("stores") == ["in_sync"; 3]
+        });
+        leader.unwrap()
     }
 
     pub fn await_stores(&self, count: usize) {
@@ -228,28 +292,7 @@ fn follow_the_guide(programs: &Path) {
 fn secure_an_open_cluster(programs: &Path) {
     let world = World::mountable();
     let lab = Lab::boot(&world, programs);
-    let peers = FOUNDERS.map(|host| format!("{}=http://{}:2380", NAMES[host], address(host)));
-    let peers = peers.collect::<Vec<_>>().join(",");
-    for host in FOUNDERS {
-        let settings = format!(
-            "ETCD_NAME={}\nETCD_DATA_DIR=/var/lib/etcd/lab\n\
-             ETCD_INITIAL_ADVERTISE_PEER_URLS=http://{1}:2380\n\
-             ETCD_ADVERTISE_CLIENT_URLS=http://{1}:2379\n\
-             ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380\n\
-             ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379\nETCD_INITIAL_CLUSTER={peers}\n",
-            NAMES[host],
-            address(host)
-        );
-        let start =
-            format!("echo '{settings}' >/etc/default/etcd; systemctl --no-block restart etcd");
-        lab.on(host, &start).ok();
-    }
-    lab.await_success(0, "etcdctl endpoint health");
-    let url = format!("etcd://{}/lab", FOUNDERS.map(address).collect::<Vec<_>>().join(","));
-    let mount = format!(
-        "mkdir -p /srv/lab /var/lib/cairn
-         cairn mount /srv/lab --volume /var/lib/cairn/lab --cluster {url} --store /mnt/disk/lab"
-    );
+    let mount = lab.start_open_etcd();
     FOUNDERS.for_each(|host| drop(lab.on(host, &mount).ok()));
     lab.await_stores(3);
     lab.write("before");
