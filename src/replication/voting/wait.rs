@@ -11,7 +11,7 @@ use crate::replication::machine::{Places, Standing};
 use crate::replication::policy::{Level, Policy};
 use crate::types::BackendId;
 
-/// A store that responds is dropped if it lacks a write this long after a majority has it.
+/// The least time for which a store that responds may lack a write that a majority has.
 const STRAGGLER_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write waits while too few stores are in sync.
 const OBSTACLE_PATIENCE: Duration = Duration::from_secs(15);
@@ -21,9 +21,16 @@ pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, places: &Pla
     copies.any(|copy| matches!(places.standing(copy), Some((_, Standing::Good))))
 }
 
+/// Returns when the stores that still lack a write are dropped. The uploads may share the leader's
+/// line unevenly, so the other stores get as much time again as the majority has taken.
+fn straggler_deadline(started: Instant, on_majority: Instant) -> Instant {
+    on_majority + STRAGGLER_PATIENCE.max(on_majority - started)
+}
+
 pub(crate) struct VoterWait<'w> {
     registry: &'w Registry,
     policy: &'w Policy,
+    started: Instant,
     /// Since when a majority has the write.
     on_majority: Option<Instant>,
     /// Since when too few stores are in sync.
@@ -32,7 +39,7 @@ pub(crate) struct VoterWait<'w> {
 
 impl<'w> VoterWait<'w> {
     pub fn new(registry: &'w Registry, policy: &'w Policy) -> Self {
-        Self { registry, policy, on_majority: None, blocked: None }
+        Self { registry, policy, started: Instant::now(), on_majority: None, blocked: None }
     }
 
     /// Fails if the policy keeps file data off a member.
@@ -63,7 +70,9 @@ impl<'w> VoterWait<'w> {
         let have = roster.in_sync.iter().filter(|(store, id)| holds(store, id)).count();
         let now = Instant::now();
         let is_on_majority = have >= roster.set.majority();
-        if is_on_majority && self.on_majority.get_or_insert(now).elapsed() >= STRAGGLER_PATIENCE {
+        if is_on_majority
+            && now >= straggler_deadline(self.started, *self.on_majority.get_or_insert(now))
+        {
             let lacking: Vec<_> =
                 roster.awaited().filter(|(store, id)| !holds(store, id)).collect();
             voting.stragglers.lock().extend(lacking.into_iter().map(|(store, _)| (*store, now)));
@@ -80,5 +89,19 @@ impl<'w> VoterWait<'w> {
             });
         }
         Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stragglers_get_as_long_as_the_majority_took() {
+        let started = Instant::now();
+        let after = |seconds: u64| started + Duration::from_secs(seconds);
+
+        assert_eq!(straggler_deadline(started, after(1)), after(6));
+        assert_eq!(straggler_deadline(started, after(100)), after(200));
     }
 }

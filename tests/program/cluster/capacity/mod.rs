@@ -6,3 +6,4 @@ mod lone_node;
 mod mappings;
 mod minio;
 mod own_store;
+mod slow_line;
