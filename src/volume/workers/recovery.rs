@@ -108,6 +108,19 @@ impl RecoveryWorker {
         Survey::run(self.volume, &backends, self.replicator.bridge(), self.survey_deadline)
     }
 
+    /// Returns false while a surveyed backend may be ahead of the tree. A file that was completed from
+    /// this tree would then be outdated, and the change would turn a fast-forward into a conflict.
+    fn is_tree_current(&self, survey: &Survey) -> bool {
+        let mut history = self.checkpointer.history();
+        let own_stream = self.checkpointer.segment_id(0).stream.to_string();
+        history.merge(&[(own_stream, u64::MAX)].into());
+
+        // A backend that is ahead fences the session, and is never reconciled.
+        let is_reconciled =
+            survey.backends.iter().all(|one| self.checkpointer.is_reconciled(&one.id));
+        (is_reconciled || survey.is_within(&history)) && self.registry.write_refusal().is_none()
+    }
+
     /// Repairs and rolls back what it can. Returns false if it has to be tried again.
     pub fn attempt(&self, remove: RemoveFile<'_>) -> bool {
         let repaired = self.repair_from_journal();
@@ -133,8 +146,13 @@ impl RecoveryWorker {
 
         let recovery = &self.vfs.write.recovery;
         recovery.repair_held_files(&patches, is_final).map_err(failed)?;
-        let rolled_back = recovery.replay_awaited(&patches, is_final).map_err(failed)?;
-        self.report_rolled_back(&rolled_back)?;
+        // The other side of a conflict may have later changes to the same files.
+        if self.is_tree_current(&survey) && self.checkpointer.conflicts().is_empty() {
+            let rolled_back = recovery.replay_awaited(&patches, is_final).map_err(failed)?;
+            self.report_rolled_back(&rolled_back)?;
+        } else if !recovery.awaiting_files().is_empty() {
+            tracing::info!("some files stay unreadable, because a backend may have newer changes");
+        }
         patches.remove().map_err(failed)?;
         Ok(!self.awaits_journal())
     }
@@ -250,7 +268,7 @@ impl RecoveryWorker {
             return Ok(None);
         }
         let survey = self.survey();
-        if survey.backends.len() < self.registry.specs().len() {
+        if survey.backends.len() < self.registry.specs().len() || !self.is_tree_current(&survey) {
             return Ok(None);
         }
         let found = PendingRollback::find_lost(&self.namespace, &survey, self.clock.now());

@@ -1,6 +1,7 @@
 //! A recovery from backend "b", while "c", whose journal has more of a log's patches, is unreachable.
 
 use std::fs;
+use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -61,6 +62,16 @@ fn cut_journal(backend: &Path, count: usize) {
 /// Syncs a log to "b" and "c", and loses the machine. Then "c" is unreachable, and the journal of "b"
 /// has only `kept_lines`.
 fn lose_machine(world: &World, log: Log, kept_lines: usize) -> Volume<'_> {
+    lose_machine_after(world, log, kept_lines, |_| {})
+}
+
+/// Like [`lose_machine`], but `last_work` follows the checkpoint. It may rename "b" to "b.away".
+fn lose_machine_after(
+    world: &World,
+    log: Log,
+    kept_lines: usize,
+    last_work: impl FnOnce(&Mount<'_>),
+) -> Volume<'_> {
     let urls = [world.backend_url("b"), world.backend_url("c")];
     let volume = volume_on(world, &urls, "on_degraded=fail");
     volume.set(&["restore_points.interval_s=0", "checkpoint.delta_interval_s=1"]);
@@ -82,9 +93,13 @@ fn lose_machine(world: &World, log: Log, kept_lines: usize) -> Volume<'_> {
             volume.cairn(&["checkpoint", "--now"]).ok();
         }
     }
+    last_work(&mount);
     mount.kill();
     writer.wait().unwrap();
 
+    if world.path("b.away").exists() {
+        fs::rename(world.path("b.away"), world.path("b")).unwrap();
+    }
     cut_journal(&world.path("b"), kept_lines);
     fs::rename(world.path("c"), world.path("c.away")).unwrap();
     volume
@@ -150,6 +165,32 @@ fn log_is_whole_once_the_backend_returns() {
             assert_eq!(read_log(&volume.mount()), lines(SYNCED_LINES));
         }
     }
+}
+
+#[test]
+fn backend_that_returns_ahead_is_fast_forwarded_to() {
+    let world = World::mountable();
+    let volume = lose_machine_after(&world, Log::Open, 5, |mount| {
+        fs::rename(world.path("b"), world.path("b.away")).unwrap();
+        let mut log = fs::File::options().append(true).open(mount.path("log")).unwrap();
+        log.write_all(line(SYNCED_LINES).as_bytes()).unwrap();
+        log.sync_all().unwrap();
+    });
+    recover_from_b(&volume);
+    let mount = volume.mount();
+
+    reconnect_c(&world);
+    wait_until("the mount is fenced", || volume.status().to_string().contains("fast-forward"));
+    wait_until("the recovery has looked at the journal", || {
+        let daemon_log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
+        daemon_log.contains("stay unreadable") || fs::read(mount.path("log")).is_ok()
+    });
+    assert_log_is_withheld(&mount);
+    mount.umount().may_fail();
+
+    let mount = volume.mount();
+    assert_eq!(read_log(&mount), lines(SYNCED_LINES + 1));
+    assert_eq!(volume.status()["safety"]["conflicts"], serde_json::json!([]));
 }
 
 #[test]
