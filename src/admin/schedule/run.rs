@@ -16,6 +16,7 @@ use crate::types::input::time::{local_time, rfc3339};
 use crate::types::{Timestamp, printable};
 use crate::volume::Volume;
 use crate::volume::schedule_log::{ALARM_PREFIX, ActiveRun, NODE_SEPARATOR, ScheduleRecord};
+use crate::volume::settings::shared::is_shared;
 
 /// The right to run a schedule. One run at a time uses a schedule or a target.
 pub(super) struct Permit {
@@ -76,6 +77,10 @@ impl Permit {
             // A replaced session fails its reads, and the next one repeats the run.
             Err(_) if volume.shutdown.is_triggered() => RunResult::Interrupted,
             Err(failure) if failure.code == ErrorCode::Damaged => RunResult::Damaged,
+            // This node is handing over, and the next leader repeats the run.
+            Err(_) if is_shared(spec) && volume.vfs.base.access.is_frozen() => {
+                RunResult::Interrupted
+            }
             Err(_) if is_interrupted() => RunResult::Interrupted,
             Err(_) => RunResult::Failed,
         };
@@ -190,4 +195,32 @@ pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleSta
         running: log.active.lock().get(&spec.name).map(|run| run.progress.clone()),
         history: record.runs,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volume::{CreateOptions, VolumeMode};
+
+    #[test]
+    fn handover_interrupts_a_snapshot_without_a_failure() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("volume");
+        Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
+        let volume = Arc::new(Volume::open(&dir, &VolumeMode::default()).unwrap());
+        let spec = ScheduleSpec {
+            name: "hourly".to_owned(),
+            task: ScheduleTask::Snapshot,
+            every: "1h".to_owned(),
+            ..ScheduleSpec::default()
+        };
+
+        volume.vfs.base.access.set_frozen(true);
+        let permit = Permit::acquire(&volume, &spec).unwrap();
+        permit.run(None, 0, &mut |_| {}).unwrap_err();
+
+        let record = volume.schedule_log.read(&spec, volume.clock.now(), Clone::clone);
+        assert_eq!(record.runs[0].result, RunResult::Interrupted);
+        assert_eq!(record.failure(), None);
+    }
 }
