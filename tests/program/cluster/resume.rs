@@ -138,7 +138,7 @@ fn replay_keeps_later_writes_and_exceeds_its_buffer() {
     let world = World::mountable();
     let site = Site::start(&world);
     let [a, b, c] = three(&site);
-    let data = Random::new(1).bytes(70 << 20);
+    let data = Random::new(1).bytes(140 << 20);
     let mut large = tempfile::tempfile_in(&c.at).unwrap();
     large.write_all(&data).unwrap();
 

@@ -16,10 +16,11 @@ pub(in crate::vfs::forward) struct LogBudget {
 }
 
 impl LogBudget {
-    pub fn new(client: &Arc<Client>, limit_bytes: u64) -> Arc<Self> {
+    /// Each sync holds up a stream of writes, so one is made only for every `dirty_bytes`.
+    pub fn new(client: &Arc<Client>, dirty_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             client: Arc::clone(client),
-            limit_bytes: limit_bytes.max(MIN_BYTES),
+            limit_bytes: dirty_bytes.saturating_mul(2).max(MIN_BYTES),
             syncing: Arc::default(),
         })
     }
