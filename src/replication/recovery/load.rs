@@ -117,14 +117,20 @@ pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<V
     Err(ReplicationError::NoCheckpoint { location: source.backend.location(), reason })
 }
 
+/// The origin of a loaded tree's patches, which tells whether missing ones may still turn up.
+#[derive(Debug, Clone, Copy)]
+enum PatchSource {
+    SomeJournals,
+    EverySurveyedJournal,
+    /// No further journal will be read.
+    Final,
+}
+
 /// A tree that was loaded from a checkpoint, with replica records that are not checked yet.
 pub(crate) struct Loaded {
     pub recovered: Recovered,
     checkpoints: PathBuf,
-    /// The journal of every surveyed backend was read.
-    has_read_journals: bool,
-    /// The files do not await the patches that are missing.
-    is_last_chance: bool,
+    patch_source: PatchSource,
     /// Damage has cost records, which may have had acknowledged patches.
     has_damaged_journal: bool,
     /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
@@ -138,7 +144,7 @@ pub(crate) struct Loaded {
 impl Loaded {
     /// Makes do with the saved patches, for a tree that no mount will complete.
     pub fn without_further_patches(self) -> Self {
-        Self { is_last_chance: true, ..self }
+        Self { patch_source: PatchSource::Final, ..self }
     }
 
     /// Checks the replica records against the backends. A file whose content never reached a
@@ -158,7 +164,11 @@ impl Loaded {
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
         let is_covered = self.is_covered_by(survey);
-        let has_whole_journal = self.is_last_chance || (is_covered && self.has_read_journals);
+        let has_whole_journal = match self.patch_source {
+            PatchSource::SomeJournals => false,
+            PatchSource::EverySurveyedJournal => is_covered,
+            PatchSource::Final => true,
+        };
         let may_find_patches = !has_whole_journal && namespace.chains.count() > 0;
         if !is_conclusive || !is_covered || may_find_patches {
             unsent.clear();
@@ -334,8 +344,11 @@ pub(crate) fn load_head(
     Ok(Loaded {
         recovered,
         checkpoints: checkpoints.to_owned(),
-        has_read_journals: head.has_read_journals(),
-        is_last_chance: false,
+        patch_source: if head.has_read_journals() {
+            PatchSource::EverySurveyedJournal
+        } else {
+            PatchSource::SomeJournals
+        },
         has_damaged_journal: head.has_damaged_journal()?,
         lost_changes: None,
         lost_creations: Vec::new(),
