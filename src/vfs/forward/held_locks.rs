@@ -3,10 +3,15 @@
 //!
 //! A range is removed here before the leader is asked to release it, and added after the leader has
 //! granted it. So a reclaim never names a range that the old leader may have given to another node.
+//!
+//! The kernel names the owner of a `flock` or an OFD lock by the address of its open file. It reuses
+//! that address without waiting for the release, which would then end the next owner's lock. So a
+//! request waits for its owner's release, or takes the locks over before that release has begun.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::lock_table::{Lock, LockMode, LockTable};
 use crate::types::Ino;
@@ -34,6 +39,8 @@ struct State {
     by_inode: HashMap<Ino, Vec<Held>>,
     ranges: LockTable,
     may_have_lost: bool,
+    /// The owners whose locks a close is about to release.
+    closing: Vec<Held>,
 }
 
 impl State {
@@ -47,26 +54,74 @@ impl State {
         Some(removed)
     }
 
+    /// Ties the locks of an owner to `handle`. Returns false while a close releases them.
+    fn try_take_over(&mut self, lock: &Lock, handle: HandleId) -> bool {
+        if self.closing.iter().any(|held| held.lock.ino == lock.ino && held.has_owner_of(lock)) {
+            return false;
+        }
+
+        let owners = self.by_inode.get_mut(&lock.ino).into_iter().flatten();
+        for held in owners.filter(|held| held.has_owner_of(lock) && !held.is_lost) {
+            held.handle = handle;
+        }
+        true
+    }
+
     fn owner_of(&self, lock: &Lock) -> Option<&Held> {
         self.by_inode.get(&lock.ino)?.iter().find(|held| held.has_owner_of(lock))
     }
 }
 
 #[derive(Default)]
-pub(super) struct HeldLocks(Mutex<State>);
+pub(super) struct HeldLocks {
+    state: Mutex<State>,
+    closed: Notify,
+}
 
 impl HeldLocks {
+    /// Returns the owners on a file whose locks a close ends. Each needs an [`Self::end_close`].
+    pub fn begin_close(&self, ino: Ino, is_ended: impl Fn(&Held) -> bool) -> Vec<Held> {
+        let mut state = self.state.lock();
+        let mut ended = state.by_inode.get(&ino).cloned().unwrap_or_default();
+        ended.retain(is_ended);
+        state.closing.extend(ended.iter().cloned());
+        ended
+    }
+
+    pub fn end_close(&self, lock: &Lock) {
+        let closing = &mut self.state.lock().closing;
+        let is_same = |held: &Held| held.lock.ino == lock.ino && held.has_owner_of(lock);
+        let index = closing.iter().position(is_same);
+        debug_assert!(index.is_some(), "a close has ended twice");
+
+        if let Some(index) = index {
+            closing.swap_remove(index);
+        }
+        self.closed.notify_waiters();
+    }
+
+    /// Waits until no earlier close can release a lock that is now requested through `handle`.
+    pub async fn await_earlier_closes(&self, lock: &Lock, handle: HandleId) {
+        loop {
+            let closed = self.closed.notified();
+            if self.state.lock().try_take_over(lock, handle) {
+                return;
+            }
+            closed.await;
+        }
+    }
+
     pub fn on(&self, ino: Ino) -> Vec<Held> {
-        self.0.lock().by_inode.get(&ino).cloned().unwrap_or_default()
+        self.state.lock().by_inode.get(&ino).cloned().unwrap_or_default()
     }
 
     pub fn owner_of(&self, lock: &Lock) -> Option<Held> {
-        self.0.lock().owner_of(lock).cloned()
+        self.state.lock().owner_of(lock).cloned()
     }
 
     /// Gives up what a request that is about to be sent may release. It `waits` if it is blocked.
     pub fn before_request(&self, wanted: Lock, waits: bool) {
-        let ranges = &mut self.0.lock().ranges;
+        let ranges = &mut self.state.lock().ranges;
         if wanted.mode == LockMode::Unlocked {
             return ranges.record(wanted);
         }
@@ -88,7 +143,7 @@ impl HeldLocks {
 
     /// Records a request that has succeeded, and whether its owner now has any lock on the file.
     pub fn update(&self, mut held: Held, holds: bool) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if state.owner_of(&held.lock).is_some_and(|known| known.order > held.order) {
             // The later answer has said that the owner has locks.
             return state.ranges.record(held.lock);
@@ -106,14 +161,14 @@ impl HeldLocks {
 
     /// Forgets all locks of an owner on a file. Returns whether they were lost.
     pub fn remove(&self, lock: &Lock) -> bool {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.ranges.record(lock.release());
         state.remove_owner(lock).is_some_and(|held| held.is_lost)
     }
 
     /// Returns the ranges for a new session, whose answers have an order of their own.
     pub fn to_reclaim(&self) -> Vec<Lock> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         for held in state.by_inode.values_mut().flatten() {
             held.order = 0;
         }
@@ -122,7 +177,7 @@ impl HeldLocks {
 
     /// Marks all locks of the owners of these ranges as lost.
     pub fn lose(&self, refused: &[Lock]) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         for lock in refused {
             state.ranges.record(lock.release());
             let owners = state.by_inode.get_mut(&lock.ino).into_iter().flatten();
@@ -133,12 +188,12 @@ impl HeldLocks {
 
     pub fn lose_all(&self) {
         let all: Vec<Lock> =
-            self.0.lock().by_inode.values().flatten().map(|held| held.lock).collect();
+            self.state.lock().by_inode.values().flatten().map(|held| held.lock).collect();
         self.lose(&all);
     }
 
     pub fn lost(&self) -> Vec<Held> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if !state.may_have_lost {
             return Vec::new();
         }

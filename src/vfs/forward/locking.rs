@@ -14,6 +14,7 @@ use super::link::Link;
 use super::lock_table::{Lock, LockMode};
 use super::task::off_runtime;
 use crate::runtime::Cancel;
+use crate::types::Ino;
 use crate::vfs::error::Result;
 use crate::vfs::handle::HandleId;
 
@@ -32,6 +33,8 @@ pub(super) struct LockRequest {
 impl LockRequest {
     pub async fn run(self) -> Result<()> {
         let Self { client, lock, .. } = &self;
+        client.held.await_earlier_closes(lock, self.handle).await;
+
         let mut flushed = Ok(());
         if lock.mode == LockMode::Unlocked {
             let Some(held) = client.held.owner_of(lock) else { return Ok(()) };
@@ -111,18 +114,38 @@ async fn release(client: &Client, held: Held) -> Result<()> {
     Ok(())
 }
 
-/// The locks that end with a close. They are released even if a signal ends its flush.
-pub(super) struct Closing {
-    pub client: Arc<Client>,
-    pub locks: Vec<Held>,
+/// The locks of one owner that a close has yet to release. Its new requests wait until this is dropped.
+struct ClosingOwner {
+    client: Arc<Client>,
+    held: Held,
 }
 
+impl ClosingOwner {
+    async fn release(&self) -> Result<()> {
+        release(&self.client, self.held.clone()).await
+    }
+}
+
+impl Drop for ClosingOwner {
+    fn drop(&mut self) {
+        self.client.held.end_close(&self.held.lock);
+    }
+}
+
+/// The locks that end with a close. They are released even if a signal ends its flush.
+pub(super) struct Closing(Vec<ClosingOwner>);
+
 impl Closing {
+    pub fn begin(client: &Arc<Client>, ino: Ino, is_ended: impl Fn(&Held) -> bool) -> Self {
+        let owners = client.held.begin_close(ino, is_ended).into_iter();
+        Self(owners.map(|held| ClosingOwner { client: Arc::clone(client), held }).collect())
+    }
+
     pub async fn release(mut self) -> Result<()> {
         let mut result = Ok(());
-        while let Some(held) = self.locks.last().cloned() {
-            result = result.and(release(&self.client, held).await);
-            self.locks.pop();
+        while let Some(owner) = self.0.last() {
+            result = result.and(owner.release().await);
+            self.0.pop();
         }
         result
     }
@@ -130,10 +153,9 @@ impl Closing {
 
 impl Drop for Closing {
     fn drop(&mut self) {
-        let bridge = &self.client.bridge;
-        for held in self.locks.drain(..) {
-            let client = Arc::clone(&self.client);
-            bridge.spawn(off_runtime(bridge.clone(), async move { release(&client, held).await }));
+        for owner in self.0.drain(..) {
+            let bridge = owner.client.bridge.clone();
+            bridge.spawn(off_runtime(bridge.clone(), async move { owner.release().await }));
         }
     }
 }

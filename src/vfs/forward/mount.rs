@@ -325,14 +325,17 @@ impl Operations for ForwardingVfs {
     fn flush(&self, id: HandleId, owner: u64) -> Response<()> {
         let is_dirty = self.client.files.get(id).is_ok_and(|file| file.unflushed().is_some());
         self.run(is_dirty, |client, _| async move {
-            let mut locks = client.held.on(client.files.get(id)?.ino);
-            let flock = locks.iter().find(|held| held.handle == id && held.lock.is_flock).cloned();
-            locks.retain(|held| held.lock.owner == owner && !held.lock.is_flock);
-            let closing = Closing { client, locks };
-            let flushed = closing.client.sync(id, false).await;
+            let ino = client.files.get(id)?.ino;
+            let mut locks = client.held.on(ino).into_iter();
+            let flock = locks.find(|held| held.handle == id && held.lock.is_flock);
+            let closing = Closing::begin(&client, ino, |held| {
+                held.lock.owner == owner && !held.lock.is_flock
+            });
+
+            let flushed = client.sync(id, false).await;
             if let Some(held) = flock {
                 // It is only a hint, which the next leader can do without.
-                let link = Arc::clone(&closing.client.link.read());
+                let link = Arc::clone(&client.link.read());
                 drop(link.call(Call::MayUnlock(held.lock)).await);
             }
             flushed.and(closing.release().await)
@@ -351,9 +354,7 @@ impl Operations for ForwardingVfs {
             let file = client.files.get(id)?;
             client.files.remove(&file);
             client.windows.remove(id);
-            let mut locks = client.held.on(file.ino);
-            locks.retain(|held| held.handle == id);
-            let closing = Closing { client, locks };
+            let closing = Closing::begin(&client, file.ino, |held| held.handle == id);
             file.release().await;
             closing.release().await
         })

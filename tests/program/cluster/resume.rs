@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Signal, kill_process};
 
-use super::forwarding::{open, three};
+use super::forwarding::{NAMES, open, three};
 use super::site::Site;
 use crate::support::{Mount, Random, World, require_programs, wait_until};
 
@@ -215,6 +215,57 @@ fn replay_meets_no_later_limit_and_keeps_times() {
     assert_eq!(modified(), before);
     drop(homeless);
     a.kill_leftovers();
+}
+
+/// Locks and closes a file until `stop` exists. On one processor, the kernel gives each descriptor the
+/// lock owner of the one before. After a pause, the earlier release gets time to arrive.
+const RELOCK: &str = r"import fcntl, os, struct, sys, time
+path, kind = sys.argv[1:]
+def lock(fd, waits):
+    if kind == 'flock':
+        fcntl.flock(fd, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+    else:
+        whole_file = struct.pack('hhqqi4x', fcntl.F_WRLCK, 0, 0, 0, 0)
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLKW if waits else fcntl.F_OFD_SETLK, whole_file)
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+rival = os.open(path, os.O_RDWR | os.O_CREAT)
+while not os.path.exists('stop'):
+    started = time.monotonic()
+    fd = os.open(f'/proc/self/fd/{rival}', os.O_RDWR)
+    lock(fd, True)
+    if time.monotonic() - started > 0.04:
+        time.sleep(0.1)
+    try:
+        lock(rival, False)
+        sys.exit(f'two descriptors have one lock ({kind})')
+    except BlockingIOError:
+        os.close(fd)";
+
+#[test]
+fn late_release_does_not_end_the_next_descriptors_lock() {
+    let world = World::mountable();
+    require_programs(&["python3"]);
+    let site = Site::start(&world);
+    let [_a, _b, c] = three(&site);
+    let start = |(number, kind): (usize, &str)| {
+        let path = c.text(&format!("lock-{number}"));
+        world.command("python3").args(["-c", RELOCK, &path, kind]).spawn().unwrap()
+    };
+    let programs: Vec<_> = ["flock", "ofd"].repeat(4).into_iter().enumerate().map(start).collect();
+
+    for (round, next) in ["b", "a"].repeat(4).into_iter().enumerate() {
+        site.cairn(next, &["cluster", "promote"]).ok();
+        fs::create_dir(c.path(&format!("after-{round}"))).unwrap();
+        site.await_states(
+            next,
+            &NAMES.map(|node| if node == next { "leader" } else { "follower" }),
+        );
+        site.await_stores(next, &["in_sync"; 3]);
+    }
+
+    fs::write(world.path("stop"), "").unwrap();
+    let results: Vec<_> = programs.into_iter().map(|mut one| one.wait().unwrap()).collect();
+    assert!(results.iter().all(std::process::ExitStatus::success), "{results:?}");
 }
 
 #[test]
