@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::etcd::require_etcd;
-use super::security::guide::{FOUNDERS, Lab};
+use crate::cluster::etcd::require_etcd;
+use crate::cluster::security::guide::{FOUNDERS, Lab};
 use crate::support::World;
 
 /// Every node writes a small and a large file under a lock, and reads all files so far.

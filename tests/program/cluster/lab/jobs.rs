@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use super::etcd::require_etcd;
-use super::hosts::summary;
-use super::security::guide::{FOUNDERS, Lab};
-use super::site::pause;
+use crate::cluster::etcd::require_etcd;
+use crate::cluster::hosts::summary;
+use crate::cluster::security::guide::{FOUNDERS, Lab};
+use crate::cluster::site::pause;
 use crate::support::{Random, World, require_programs, seed};
 
 /// The machine on which every job runs without a pause. It only ever hands over.

@@ -1,0 +1,4 @@
+//! Long scenarios on the guide's three machines.
+
+mod jobs;
+mod upgrade;
