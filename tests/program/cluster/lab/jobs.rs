@@ -17,6 +17,8 @@ const WORKSTATION: usize = 2;
 const FORWARD: &str = "-o writes=forward";
 /// The daemon and the etcd member of a machine.
 const SERVERS: &str = "$(cut -d ' ' -f 1 /var/lib/cairn/lab/lock) $(cat etcd.pid)";
+/// Fails with the reason why one of them has ended.
+const SHOW_LOGS: &str = "{ ps ax; tail -n 30 /var/lib/cairn/lab/daemon.log etcd.log; exit 1; }";
 
 /// Each runs in an empty directory, with the inputs in `$1`, and prints its result.
 const JOBS: [&str; 5] = [
@@ -96,7 +98,7 @@ fn inject(lab: &Lab<'_>, fault: Fault, leader: usize, round: usize) -> Duration 
             lab.on(leader, "umount -cl /srv/lab; systemctl --no-block restart etcd").ok();
             lab.mount(leader, FORWARD);
         }
-        Fault::Freeze => drop(lab.on(leader, &format!("kill -CONT {SERVERS}")).ok()),
+        Fault::Freeze => drop(lab.on(leader, &format!("kill -CONT {SERVERS} || {SHOW_LOGS}")).ok()),
         Fault::Handover => {}
     }
     paused
