@@ -1,4 +1,5 @@
-//! Collects what an import needs to keep its CIDs: origins and block files (decision 0041).
+//! Collects what an import needs to keep its CIDs: origins and block files. See
+//! `src/docs/design/ipfs.md`.
 
 use std::collections::HashSet;
 use std::io::Write;

@@ -1,7 +1,7 @@
 //! Builds a *block file*: a `UnixFS` file whose leaves are the blocks of another DAG.
 //!
 //! Each block is a leaf under its raw alias. Replication, scrubbing and garbage collection then
-//! handle it like any file's data, and do not follow its own links (decision 0041).
+//! handle it like any file's data, and do not follow its own links. See `src/docs/design/ipfs.md`.
 
 use bytes::Bytes;
 

@@ -1,10 +1,10 @@
 //! Busy polling: serves a single busy caller from one thread that stays awake.
 //!
 //! The kernel hands each request to the thread that has slept longest, and waking that thread costs
-//! more than most requests do (decision 0025). While all requests are from one caller, one thread
-//! therefore polls the device, and the others park here, where the kernel does not wake them. They
-//! resume reading when another caller sends a request, or when the polling thread is idle or
-//! blocked.
+//! more than most requests do (see `src/docs/design/interfaces.md`). While all requests are from
+//! one caller, one thread therefore polls the device, and the others park here, where the kernel
+//! does not wake them. They resume reading when another caller sends a request, or when the polling
+//! thread is idle or blocked.
 
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;

@@ -3,7 +3,7 @@
 //! This layer has no filesystem logic: each handler decodes a request, calls one method and encodes
 //! the reply. Several threads read requests concurrently, and none blocks on a backend. A request
 //! that must wait (close, fsync, a CID, a missing block) continues without a thread, and fails with
-//! `EINTR` if its caller is signalled (decision 0005).
+//! `EINTR` if its caller is signalled. See `src/docs/design/interfaces.md`.
 
 mod busy_poll;
 mod capabilities;

@@ -1,5 +1,5 @@
-//! FUSE passthrough: the kernel reads a file directly from its segment, without sending requests
-//! (decision 0030).
+//! FUSE passthrough: the kernel reads a file directly from its segment, without sending requests.
+//! See `src/docs/design/interfaces.md`.
 //!
 //! All concurrent opens of an inode must use the same mode and the same backing file, or the open
 //! fails with `EIO` (`fuse_file_io_open` in fs/fuse/iomode.c). The first open therefore decides for

@@ -2,7 +2,7 @@
 //!
 //! A watcher thread polls `/proc` for the callers of blocked requests, and sleeps while there are
 //! none. FUSE interrupts cannot replace it: they are sent once per request, do not identify the
-//! signal, and are not sent for an exiting process (decision 0005).
+//! signal, and are not sent for an exiting process. See `src/docs/design/interfaces.md`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

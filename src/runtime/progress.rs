@@ -1,4 +1,4 @@
-//! Timeouts on silence rather than on duration (decision 0048).
+//! Timeouts on silence rather than on duration. See `src/docs/design/storage.md`.
 //!
 //! A caller watches its work with [`unless_stalled`]. The code that moves bytes or completes steps
 //! calls [`report`], which restarts the timers of all the watches around it.

@@ -1,4 +1,5 @@
-//! The fast checksums that protect a large block on the local disk (decision 0053).
+//! The fast checksums that protect a large block on the local disk. See
+//! `src/docs/design/writes.md`.
 
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};

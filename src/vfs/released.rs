@@ -359,8 +359,8 @@ impl Vfs {
     }
 
     /// Passes `accept` a local file with the same bytes, unverified, for FUSE passthrough. Returns
-    /// `None` if the file could be written to (decision 0022), is small or sparse, or is not stored
-    /// in a single local file.
+    /// `None` if the file could be written to (see `src/docs/design/interfaces.md`), is small or
+    /// sparse, or is not stored in a single local file.
     ///
     /// # Errors
     /// Fails if the metadata or the store cannot be read, or if `accept` fails.

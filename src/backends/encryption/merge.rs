@@ -1,4 +1,5 @@
-//! Decides what another copy of the keyring may change in this one (decision 0052).
+//! Decides what another copy of the keyring may change in this one. See
+//! `src/docs/design/storage.md`.
 //!
 //! The slots of the result receive every epoch. They are therefore taken only from a copy whose
 //! author already had all of ours. A copy that has diverged may come from the holder of a removed

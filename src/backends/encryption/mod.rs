@@ -1,4 +1,5 @@
-//! Encrypted backends. See decision 0043 and `src/docs/reference/encryption-format.md`.
+//! Encrypted backends. See `src/docs/design/storage.md` and
+//! `src/docs/reference/encryption-format.md`.
 //!
 //! A volume has one `keyring`, which its `key_store` keeps unlocked in the volume folder. Each
 //! encrypted backend holds it in a `key_file`, once per slot. The pack layout encrypts the blocks,

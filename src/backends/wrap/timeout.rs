@@ -1,4 +1,4 @@
-//! Ends backend calls that make no progress (decision 0048).
+//! Ends backend calls that make no progress. See `src/docs/design/storage.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Writes a `CARv1` stream with `iroh-car` (decision 0042).
+//! Writes a `CARv1` stream with `iroh-car`. See `src/docs/design/ipfs.md`.
 
 use std::io::{self, Write};
 use std::pin::Pin;

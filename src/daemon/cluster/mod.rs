@@ -1,4 +1,4 @@
-//! Several mounts of one volume, of which an elected one writes (decision 0045).
+//! Several mounts of one volume, of which an elected one writes. See `src/docs/design/clusters.md`.
 //!
 //! etcd holds the members and the leader (`etcd`, `directory`). A [`node::Node`] keeps its lease and
 //! its view of them current (`lease`), and the `elector` changes the volume's session to match.

@@ -1,5 +1,5 @@
 //! The rows from which a cluster's next leader resumes the calls of the other nodes' mounts, which
-//! are its *clients* (decision 0056).
+//! are its *clients*. See `src/docs/design/clusters.md`.
 //!
 //! These rows are extended attributes of inode 0, so journal records and checkpoints include them. A
 //! record is a snapshot of all rows: if it has one, it has every row that was written earlier.

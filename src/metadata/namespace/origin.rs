@@ -1,4 +1,4 @@
-//! The CID that an inode was imported with (decision 0041).
+//! The CID that an inode was imported with. See `src/docs/design/ipfs.md`.
 //!
 //! No operation clears an origin. It names the state that it was recorded for, and applies
 //! whenever the inode is in that state.

@@ -1,4 +1,4 @@
-//! Snapshots: point-in-time copies of the tree or a subtree (decision 0018).
+//! Snapshots: point-in-time copies of the tree or a subtree. See `src/docs/design/history.md`.
 //!
 //! A snapshot consists of ordinary rows in its own range of inode numbers, so its files hold
 //! content references like any other file. Snapshots are entries of the unlisted directory

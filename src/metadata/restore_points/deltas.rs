@@ -1,4 +1,4 @@
-//! The rows of versions whose content is stored as a delta (decision 0051).
+//! The rows of versions whose content is stored as a delta. See `src/docs/design/history.md`.
 //!
 //! A delta holds the bytes in which an open file differs from its state at the previous restore
 //! point, or from its committed content, the *base*. Its row is keyed by the root that it rebuilds,

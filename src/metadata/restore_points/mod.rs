@@ -7,8 +7,8 @@
 //!
 //! A version that a *pinned* point sees holds a reference to its content, which is therefore
 //! replicated and repaired like a file. Other points only keep garbage collection from deleting
-//! their content (`needed`). See decision 0039. An open file may be stored as a delta instead
-//! (`deltas`).
+//! their content (`needed`). See `src/docs/design/history.md`. An open file may be stored as a
+//! delta instead (`deltas`).
 //!
 //! A point that is the last whole state of a backend outlives its expiry as an *unlisted* point,
 //! which keeps data on that backend alone (`whole`).

@@ -1,5 +1,5 @@
 //! Merges checkpoint deltas by size, so that a checkpoint stays a short list of files although its
-//! base is rarely rewritten (decision 0050).
+//! base is rarely rewritten. See `src/docs/design/metadata.md`.
 
 use std::path::Path;
 

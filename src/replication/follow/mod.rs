@@ -1,4 +1,5 @@
-//! Keeps a read-only tree up to date with another machine's writes (decision 0045).
+//! Keeps a read-only tree up to date with another machine's writes. See
+//! `src/docs/design/clusters.md`.
 //!
 //! The `follower` polls each backend for new manifests and journal records (`poll`). It keeps the
 //! checkpoint's files (`mirror`) and the records (`spool`) in the volume folder, and applies their rows

@@ -1,4 +1,5 @@
-//! The replicated journal, which separates durability from content addressing (decision 0040).
+//! The replicated journal, which separates durability from content addressing. See
+//! `src/docs/design/writes.md`.
 //!
 //! An acknowledgement writes one `record` to each backend. It holds the metadata rows that changed
 //! since the previous record, and the changed bytes of the files that callers wait for. Hashing,

@@ -1,4 +1,5 @@
-//! Streaming upload: uploads leaves while their file is still being written (decision 0034).
+//! Streaming upload: uploads leaves while their file is still being written. See
+//! `src/docs/design/writes.md`.
 //!
 //! This is best effort. Nothing is recorded, and failures do not count against the backend. An
 //! uploaded leaf is garbage until the file's regular upload finds it, and that upload also sends

@@ -1,4 +1,5 @@
-//! Segments that the kernel reads directly through FUSE passthrough (decision 0030).
+//! Segments that the kernel reads directly through FUSE passthrough. See
+//! `src/docs/design/interfaces.md`.
 //!
 //! There is no notification when the kernel stops reading: a mapping outlives its descriptor, and
 //! both can outlive this process. The segment is therefore tagged with the current boot id, and no

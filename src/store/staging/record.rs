@@ -1,4 +1,4 @@
-//! Incremental updates to the metadata record of a staged file (decision 0028).
+//! Incremental updates to the metadata record of a staged file. See `src/docs/design/writes.md`.
 //!
 //! Small files and small appends are inlined in the record, so that an fsync needs only one flush.
 

@@ -1,4 +1,4 @@
-//! SHA-256 of one message, or of a batch at once (decision 0053).
+//! SHA-256 of one message, or of a batch at once. See `src/docs/design/writes.md`.
 //!
 //! A single hash cannot use vector instructions, because each round needs the one before. Several
 //! messages can run in lockstep, one in each lane of a vector.

@@ -1,5 +1,5 @@
-//! Leases for the kernel's negative dentries, which cache that a name does not exist (decision
-//! 0031).
+//! Leases for the kernel's negative dentries, which cache that a name does not exist. See
+//! `src/docs/design/interfaces.md`.
 //!
 //! A lease is never revoked. Code that creates a name without a kernel request waits until the
 //! lease expires.

@@ -1,5 +1,5 @@
-//! The cut: the whole tree at one moment, including the uncommitted data of open files
-//! (decision 0046). Everything that saves a state starts from one.
+//! The cut: the whole tree at one moment, including the uncommitted data of open files (see
+//! `src/docs/design/history.md`). Everything that saves a state starts from one.
 //!
 //! The moment is a point in the order of metadata commits. No writer is stopped for it. Instead, the
 //! first change of each file after that point freezes what the file had (`capture`), and the cut

@@ -1,4 +1,4 @@
-//! Writing on every node of a cluster (decision 0056).
+//! Writing on every node of a cluster. See `src/docs/design/clusters.md`.
 //!
 //! A node's `mount` turns each kernel request into a `call`, which its `client` sends over the
 //! current `link`. The leader's `host` has a `session` for each node, its own included, which runs

@@ -1,7 +1,7 @@
 //! Puts a file's uncommitted changes into the journal.
 //!
-//! Leaves the changes of an open file in the journal until sealing them is worth its bytes
-//! (decision 0050). Sealing uploads every leaf that a write has touched.
+//! Leaves the changes of an open file in the journal until sealing them is worth its bytes (see
+//! `src/docs/design/metadata.md`). Sealing uploads every leaf that a write has touched.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

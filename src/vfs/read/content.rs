@@ -278,8 +278,8 @@ impl ContentReader {
     }
 
     /// Passes `accept` a local file with the same bytes, unverified, for FUSE passthrough. Returns
-    /// `None` if the file could be written to (decision 0022), is small or sparse, or is not stored
-    /// in a single local file.
+    /// `None` if the file could be written to (see `src/docs/design/interfaces.md`), is small or
+    /// sparse, or is not stored in a single local file.
     pub fn lend<T>(
         &self,
         ino: Ino,

@@ -1,4 +1,5 @@
-//! Tests that small synced appends are stored in the write-ahead log (decision 0028).
+//! Tests that small synced appends are stored in the write-ahead log. See
+//! `src/docs/design/writes.md`.
 
 use super::recovery::contents;
 use super::support::volume::{Storage, TestVolume};

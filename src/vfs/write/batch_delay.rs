@@ -1,4 +1,4 @@
-//! The batching delay for commits that no caller waits for (decision 0033).
+//! The batching delay for commits that no caller waits for. See `src/docs/design/writes.md`.
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,9 @@
 //! The commit: the only path by which staged data becomes content-addressed blocks.
 //!
 //! A batch of files is hashed, its blocks are made durable with one flush, and the inodes get their
-//! new root CIDs in one transaction (decision 0001). Each file's state is locked while its batch
-//! runs, so concurrent writes wait and none is lost. A failure is latched in the file, which keeps
-//! its staged data and is retried.
+//! new root CIDs in one transaction (see `src/docs/design/writes.md`). Each file's state is locked
+//! while its batch runs, so concurrent writes wait and none is lost. A failure is latched in the
+//! file, which keeps its staged data and is retried.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};

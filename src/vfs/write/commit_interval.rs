@@ -1,4 +1,5 @@
-//! The commit interval: bounds the loss of data that no program has synced (decision 0036).
+//! The commit interval: bounds the loss of data that no program has synced. See
+//! `src/docs/design/writes.md`.
 //!
 //! The kernel does not pass `sync` on to FUSE, so a timer does its work. Each tick
 //!

@@ -1,7 +1,7 @@
 //! Makes staged bytes durable without hashing them.
 //!
 //! A staged record in the metadata names the staging file and its valid pages. Small files and
-//! small appends are stored in the record itself (decision 0028).
+//! small appends are stored in the record itself. See `src/docs/design/writes.md`.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! Streaming upload: sends the leaves of a sequential write to backends before the file is
-//! committed (decision 0034).
+//! committed. See `src/docs/design/writes.md`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

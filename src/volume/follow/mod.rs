@@ -1,4 +1,4 @@
-//! Volumes that another machine writes (decision 0045).
+//! Volumes that another machine writes. See `src/docs/design/clusters.md`.
 //!
 //! `create` builds a follower's folder, `tail` keeps its tree current, and `settings` copies the
 //! writer's policies and backends. A cluster's node changes its role by starting a new session on the

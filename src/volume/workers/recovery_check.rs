@@ -1,5 +1,5 @@
 //! Checks that a recovery could start from each backend without this machine, and repairs what it
-//! can (decision 0047).
+//! can. See `src/docs/design/recovery.md`.
 //!
 //! The check opens a second handle as `cairn recover` does, without the volume's pack index. That
 //! reads the marker, the key files and the pack head. Then it reads the newest manifest, and looks

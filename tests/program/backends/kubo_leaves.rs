@@ -1,5 +1,5 @@
-//! Tests streaming uploads of leaves to a real Kubo (decision 0023): concurrent garbage collection,
-//! interrupted uploads, and restricted tokens.
+//! Tests streaming uploads of leaves to a real Kubo (see `src/docs/design/ipfs.md`): concurrent
+//! garbage collection, interrupted uploads, and restricted tokens.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

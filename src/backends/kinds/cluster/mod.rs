@@ -1,7 +1,8 @@
 //! Backend for IPFS Cluster, accessed through its REST API.
 //!
-//! The cluster pins each block through its own holder, as on a single Kubo node (decision 0013).
-//! Names are stored as named pins. A put succeeds once enough peers report the block as pinned.
+//! The cluster pins each block through its own holder, as on a single Kubo node (see
+//! `src/docs/design/ipfs.md`). Names are stored as named pins. A put succeeds once enough peers
+//! report the block as pinned.
 //!
 //! The REST API does not serve block data. Blocks are read from the peer's Kubo node through its
 //! IPFS proxy, or from the Kubo nodes named in the URL, and are only fetched over the IPFS network

@@ -36,7 +36,8 @@ fn is_mounted_read_only(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-/// Leaves of at least this many bytes are read one at a time and synced in batches (decision 0034).
+/// Leaves of at least this many bytes are read one at a time and synced in batches. See
+/// `src/docs/design/writes.md`.
 const LEAVES_FROM: u64 = 256 << 10;
 
 /// A backend that stores blocks in a local directory.

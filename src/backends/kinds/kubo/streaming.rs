@@ -1,4 +1,5 @@
-//! Streaming upload: reads leaf blocks while they are being sent to Kubo (decision 0023).
+//! Streaming upload: reads leaf blocks while they are being sent to Kubo. See
+//! `src/docs/design/ipfs.md`.
 //!
 //! The inventory is pinned before its leaves arrive. Raw blocks have no links, so Kubo's garbage
 //! collector skips the missing ones and retains each as soon as it is stored. The pin is created

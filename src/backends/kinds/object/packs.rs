@@ -195,7 +195,7 @@ impl PackStore for Packs {
             }
         }
         // Without conditional writes, compare first, and rely on fencing through names for the
-        // remaining race (decision 0012).
+        // remaining race. See `src/docs/design/storage.md`.
         if compares && let HeadState::Is(there, _) = self.head(before).await? {
             return Ok(there == head);
         }

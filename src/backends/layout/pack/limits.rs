@@ -43,7 +43,7 @@ impl Limits {
 
     /// Like [`Self::small_blocks`], but leaves batches of fewer than [`FEW`] blocks unpacked. On a
     /// disk, a separate file is flushed just like a pack, is deleted in one call and needs no
-    /// compaction. See decision 0017.
+    /// compaction. See `src/docs/design/storage.md`.
     pub fn small_files(pack: usize) -> Self {
         Self { least: FEW, ..Self::small_blocks(pack) }
     }

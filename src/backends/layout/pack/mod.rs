@@ -1,4 +1,5 @@
-//! The pack layout, which combines small blocks into larger objects. See decision 0012.
+//! The pack layout, which combines small blocks into larger objects. See
+//! `src/docs/design/storage.md`.
 //!
 //! A pack is an immutable CAR or Parquet file (`format`) with its own table of contents (`label`).
 //! The backend's contents are the packs in its listing, minus the blocks that the *head* (`head`)

@@ -1,5 +1,5 @@
 //! Bulk transactions of unlimited size. Rows are sorted on disk and ingested as tables, bypassing
-//! the write-ahead log and the memtable (decision 0027).
+//! the write-ahead log and the memtable. See `src/docs/design/recovery.md`.
 
 use std::io;
 use std::ops::ControlFlow;

@@ -2,7 +2,7 @@
 //!
 //! Rows are appended to one buffer and indexed by hash. A snapshot is a watermark: a length of that
 //! buffer. Keys are sorted lazily, and only for the tables (first key bytes) that are scanned.
-//! Decision 0032 gives the cost of keeping all keys sorted.
+//! `src/docs/design/metadata.md` gives the cost of keeping all keys sorted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow, Deref};

@@ -29,7 +29,7 @@ const VERSION: u8 = 1;
 /// Record header: version, length of the rows and durable position.
 const HEADER_BYTES: usize = 13;
 /// Zeros preallocated ahead of small syncs. Those syncs then change neither the block map nor the
-/// file length, which halves their latency (decision 0032).
+/// file length, which halves their latency. See `src/docs/design/metadata.md`.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 /// Larger syncs gain too little from preallocation.
 const SMALL_SYNC_BYTES: u64 = 32 << 10;

@@ -1,4 +1,4 @@
-//! Resumes a mount's calls on the next leader, as NFS 4.1 does (decision 0056).
+//! Resumes a mount's calls on the next leader, as NFS 4.1 does. See `src/docs/design/clusters.md`.
 //!
 //! A mount is a *client* of the leader. It numbers its changes, and keeps those that are not durable
 //! in its `write_log`. When it has a new link, it must `reconnect`: it reclaims its files and locks,

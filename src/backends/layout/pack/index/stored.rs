@@ -1,5 +1,5 @@
-//! Keeps a copy of the index on the backend, so that a new machine need not read every label
-//! (decision 0049).
+//! Keeps a copy of the index on the backend, so that a new machine need not read every label. See
+//! `src/docs/design/storage.md`.
 //!
 //! The copy consists of immutable *index objects*, which the head lists. Each is encoded like a pack
 //! of one block, so it is compressed and encrypted as the packs are. It is only a cache: an entry
