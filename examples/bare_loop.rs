@@ -65,7 +65,8 @@ impl Bare {
 
     fn stat(&self, path: PathBuf) -> io::Result<FileAttr> {
         let meta = fs::metadata(&path)?;
-        let (ino, time) = (INodeNo(meta.ino()), meta.modified()?);
+        let ino = INodeNo(meta.ino());
+        let time = meta.modified()?;
         self.paths.lock().insert(ino, path);
         Ok(FileAttr {
             ino,
@@ -95,8 +96,8 @@ impl Bare {
             File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let backing =
             (self.more == InitFlags::FUSE_PASSTHROUGH).then(|| back(&file)).transpose()?;
-        let (handle, open) =
-            (self.opened.fetch_add(1, Ordering::Relaxed), Arc::new(Open { file, backing }));
+        let handle = self.opened.fetch_add(1, Ordering::Relaxed);
+        let open = Arc::new(Open { file, backing });
         self.files.lock().insert(handle, Arc::clone(&open));
         Ok((FileHandle(handle), open))
     }
@@ -208,7 +209,8 @@ impl Filesystem for Bare {
     ) {
         let path = self.path(parent).join(name);
         let (handle, open) = or_reply!(reply, self.open_at(&path, |file| reply.open_backing(file)));
-        let (made, first) = (or_reply!(reply, self.stat(path)), Generation(0));
+        let made = or_reply!(reply, self.stat(path));
+        let first = Generation(0);
         match &open.backing {
             Some(id) => {
                 reply.created_passthrough(

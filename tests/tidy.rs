@@ -144,7 +144,9 @@ fn first_names(rest: &str) -> Vec<String> {
         text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
     };
     let Some(group) = rest.strip_prefix('{') else { return vec![word(rest)] };
-    let (mut names, mut depth, mut start) = (Vec::new(), 0, 0);
+    let mut names = Vec::new();
+    let mut depth = 0;
+    let mut start = 0;
     for (i, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
@@ -525,7 +527,8 @@ mod rules {
 
     #[test]
     fn a_long_file_is_found() {
-        let (fits, long) = ("\n".repeat(LINES_MAX), "\n".repeat(LINES_MAX + 1));
+        let fits = "\n".repeat(LINES_MAX);
+        let long = "\n".repeat(LINES_MAX + 1);
         let files =
             [("src/a.rs", fits.as_str()), ("src/b.rs", long.as_str()), ("src/c.md", long.as_str())];
         finds(long_files, &files, &["src/b.rs"]);

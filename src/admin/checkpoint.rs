@@ -17,7 +17,8 @@ pub(crate) const OPERATIONS: &[Registered] =
 
 /// Returns the total size of the referenced pins, in which files with equal content count once.
 fn referenced_bytes(volume: &Volume) -> Result<u64> {
-    let (mut after, mut bytes) = (None, 0);
+    let mut after = None;
+    let mut bytes = 0;
     loop {
         let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
         let Some((last, _)) = page.last() else { return Ok(bytes) };
@@ -89,7 +90,10 @@ impl Operation for FetchAll {
         }
         let _hold = volume.store.hold();
         let total = Some(referenced_bytes(volume)?);
-        let (mut after, mut contents, mut blocks, mut done) = (None, 0u64, 0u64, 0);
+        let mut after = None;
+        let mut contents = 0u64;
+        let mut blocks = 0u64;
+        let mut done = 0;
         let mut failures = FetchFailures::default();
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), 256).map_err(failed)?;

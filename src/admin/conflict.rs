@@ -194,7 +194,8 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     };
     let start = [walk.mine, walk.theirs].map(|tree| resolve(tree, &names));
     let [mine, theirs] = start;
-    let (mine, theirs) = (mine.map_err(failed)?, theirs.map_err(failed)?);
+    let mine = mine.map_err(failed)?;
+    let theirs = theirs.map_err(failed)?;
     if mine.is_none() && theirs.is_none() {
         return Err(not_found(format!("neither side has {display_path}")));
     }

@@ -208,7 +208,8 @@ fn check_contents(
     report: &mut Report,
     progress: Progress<'_>,
 ) -> Result<()> {
-    let (mut after, mut done) = (None, 0);
+    let mut after = None;
+    let mut done = 0;
     // Paths are looked up at the end, because each lookup scans the inodes.
     let mut damaged = Vec::new();
     let mut add = |root: Cid, problem: String| {
@@ -276,7 +277,8 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
         if !repair {
             continue;
         }
-        let (registry, id) = (&volume.registry, &volume.identity.id);
+        let registry = &volume.registry;
+        let id = &volume.identity.id;
         match repair_event_file(registry, &volume.bridge, id, (dir, &file)) {
             Ok(from) => {
                 tracing::info!(file = file.name(), backend = %from, "restored an event file from a backend");

@@ -83,10 +83,12 @@ pub(crate) fn gc(
         let retention = Retention::new(&volume.namespace, volume.registry.places());
         ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
     }
-    let (mut locations, progress) = (Vec::new(), RefCell::new(progress));
+    let mut locations = Vec::new();
+    let progress = RefCell::new(progress);
     for (done, id) in ids.iter().enumerate() {
         let report = |report: ProgressReport| (progress.borrow_mut())(report);
-        let (done, total) = (done as u64, Some(ids.len() as u64));
+        let done = done as u64;
+        let total = Some(ids.len() as u64);
         report(ProgressReport { what: "locations scanned".into(), done, total });
         let pass = if id.is_local() {
             collect_local(volume, run)

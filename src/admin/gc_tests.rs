@@ -47,7 +47,8 @@ impl World {
 /// Returns the disk usage in bytes and the number of files below `dir`.
 fn used(dir: &Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt;
-    let (mut bytes, mut files) = (0, 0);
+    let mut bytes = 0;
+    let mut files = 0;
     for entry in walkdir(dir) {
         bytes += entry.blocks() * 512;
         files += 1;
@@ -150,7 +151,8 @@ fn local_gc_frees_dead_files_and_spares_backends() {
     assert!(volume.drain(None, &mut |_| {}).unwrap());
     let store = world.path("volume/store");
     let stored = || ["b/blocks", "b/packs"].map(|folder| used(&world.path(folder)));
-    let (before, on_backend) = (used(&store).0, stored());
+    let before = used(&store).0;
+    let on_backend = stored();
     volume.vfs.unlink(Ino::ROOT, &name("large")).unwrap();
     write(&volume, "changed", 1 << 20, &random(4, 2 << 20), false);
     for n in (0..400).filter(|n| n % 8 != 0) {
@@ -275,7 +277,8 @@ fn churn(
                     let options = OpenOptions { write, ..OpenOptions::default() };
                     volume.vfs.open_file(ino_of(volume, file), options).unwrap()
                 };
-                let (from, into) = (open(&file, false), open(&to, true));
+                let from = open(&file, false);
+                let into = open(&to, true);
                 volume.vfs.unlink(Ino::ROOT, &name(&file)).unwrap();
                 let mut at = 0;
                 while at < old.len() as u64 {
@@ -319,7 +322,8 @@ fn unreferenced_content_is_copied_not_shared() {
     let volume = world.open();
     write(&volume, "a", 0, &random(1, 100_000), true);
     write(&volume, "b", 0, b"", true);
-    let (a, b) = (ino_of(&volume, "a"), ino_of(&volume, "b"));
+    let a = ino_of(&volume, "a");
+    let b = ino_of(&volume, "b");
     let root = volume.namespace.inode(a).unwrap().content.unwrap();
     let shared = volume.namespace.content(&root).unwrap().unwrap();
     volume.vfs.unlink(Ino::ROOT, &name("a")).unwrap();
@@ -371,7 +375,8 @@ fn fsck_restores_damaged_event_file_from_backend() {
     }
     assert_eq!(std::fs::read(&path).unwrap().len(), whole.len() / 2);
     std::fs::write(&path, &whole).unwrap();
-    let (registry, stop) = (Arc::clone(&volume.registry), volume.shutdown.clone());
+    let registry = Arc::clone(&volume.registry);
+    let stop = volume.shutdown.clone();
     let files = EventFiles::new(registry, volume.bridge.clone(), stop, volume.identity.id);
     files.bring(&volume.log);
     harm();

@@ -20,7 +20,8 @@ pub(super) const OPERATIONS: &[Registered] = &[
 
 /// Returns usage as a percentage of `limit`, rounded down.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
-    let (used, limit) = (u128::from(used), u128::from(limit?));
+    let used = u128::from(used);
+    let limit = u128::from(limit?);
     let percent = (used * 100).checked_div(limit).unwrap_or(100);
     Some(u64::try_from(percent).unwrap_or(u64::MAX))
 }

@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn manual_mode_disables_grace_scrub_and_sampling() {
-        let (mut upkeep, mut options) = (Upkeep::default(), MachineOptions::default());
+        let mut upkeep = Upkeep::default();
+        let mut options = MachineOptions::default();
         apply_to_machine(&upkeep, &mut options).unwrap();
         assert_eq!(offline_grace(&upkeep.replication), Duration::from_mins(15));
         assert_eq!((options.sample_contents, options.scrub_period.as_secs()), (64, 30 * 86_400));

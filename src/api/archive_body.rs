@@ -47,7 +47,8 @@ pub(crate) async fn download<R: IntoMessage>(
 ) -> Result<Response, Problem> {
     let permit = provider.transfers()?;
     let (mut from, to) = std::io::pipe().map_err(|error| failed(&error))?;
-    let (message, handler) = (request(to.as_raw_fd()).into_message()?, provider.handler());
+    let message = request(to.as_raw_fd()).into_message()?;
+    let handler = provider.handler();
     let pid = i32::try_from(std::process::id()).map_err(|error| failed(&error))?;
     let writing = tokio::task::spawn_blocking(move || {
         // Keep the write end open until the request has reopened it.

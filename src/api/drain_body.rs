@@ -67,7 +67,8 @@ impl Drop for DrainOnDrop {
             return;
         };
         runtime.spawn(async move {
-            let (mut rest, mut read) = (body.into_data_stream(), 0);
+            let mut rest = body.into_data_stream();
+            let mut read = 0;
             let forget = async {
                 while let Some(Ok(piece)) = rest.next().await
                     && read < MAX_DRAIN_BYTES

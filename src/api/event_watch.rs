@@ -30,7 +30,8 @@ impl EventWatch {
         let mut running = self.running.lock();
         if !*running {
             *running = true;
-            let (event_watch, handler) = (Arc::clone(self), Arc::clone(handler));
+            let event_watch = Arc::clone(self);
+            let handler = Arc::clone(handler);
             tokio::task::spawn_blocking(move || event_watch.forward_events(handler.as_ref()));
         }
         receiver

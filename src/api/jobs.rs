@@ -211,7 +211,9 @@ impl Jobs {
         };
         all.push_back(JobEntry { shown, key, request_hash, ended: ended.clone() });
         drop(all);
-        let (handler, jobs, job) = (Arc::clone(handler), Arc::clone(&self.all), id.clone());
+        let handler = Arc::clone(handler);
+        let jobs = Arc::clone(&self.all);
+        let job = id.clone();
         tokio::task::spawn_blocking(move || {
             let result = handler.call(&message, 0, &mut |report| {
                 let ProgressReport { what, done, total } = report;

@@ -67,7 +67,8 @@ impl Files {
     /// Creates the routers with `make`, which builds one for a given level of access.
     #[must_use]
     pub fn new(make: impl Fn(Access) -> Router + Send + Sync + 'static) -> Self {
-        let (all, others) = (make(Access::All), make(Access::Others));
+        let all = make(Access::All);
+        let others = make(Access::Others);
         Self { make: Box::new(make), all, others, users: Cache::new(MAX_CACHED_USERS) }
     }
 
@@ -124,8 +125,8 @@ impl Provider {
         files: Files,
         partial: PathBuf,
     ) -> Self {
-        let (requests, commands) =
-            (Semaphore::new(MAX_REQUESTS), Arc::new(Semaphore::new(MAX_COMMANDS)));
+        let requests = Semaphore::new(MAX_REQUESTS);
+        let commands = Arc::new(Semaphore::new(MAX_COMMANDS));
         let rate_limiter = RateLimiter::new(site.rate);
         Self {
             handler,

@@ -129,7 +129,8 @@ pub(super) async fn form(
             with_added(&added, Problem::new(ProblemCode::Usage, format!("bad `filename`: {error}")))
         })?;
         path.extend(name.as_bytes());
-        let (handler, expected) = (provider.handler(), expected.clone());
+        let handler = provider.handler();
+        let expected = expected.clone();
         let access = access.clone();
         let written = receive(provider, part, move |pieces| {
             write_all(handler.upload(&path, expected, &access)?, pieces)

@@ -46,7 +46,8 @@ impl ResponseCache {
         seen: &(dyn Fn() -> Option<Seen> + Sync),
         make: impl AsyncFnOnce() -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
-        let (before, current) = (self.begun.load(Ordering::Acquire), seen());
+        let before = self.begun.load(Ordering::Acquire);
+        let current = seen();
         let mut last = self.last.lock().await;
         if let Some(cached) = &*last {
             let is_fresh = current.is_some()
@@ -58,7 +59,8 @@ impl ResponseCache {
             }
         }
         let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
-        let (seen, at) = (seen(), Instant::now());
+        let seen = seen();
+        let at = Instant::now();
         let answer = make().await;
         *last = Some(CachedResponse { number, seen, at, answer: answer.clone() });
         answer
@@ -75,7 +77,9 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_requests_share_a_fresh_response() {
-        let (shared, cached, go) = (ResponseCache::default(), AtomicU64::new(0), Notify::new());
+        let shared = ResponseCache::default();
+        let cached = AtomicU64::new(0);
+        let go = Notify::new();
         let ask = || {
             shared.get(&|| None, async || {
                 let number = cached.fetch_add(1, Ordering::Relaxed);
@@ -106,8 +110,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cached_response_expires_on_ttl_or_change() {
-        let (shared, cached, done) =
-            (ResponseCache::default(), AtomicU64::new(0), AtomicU64::new(0));
+        let shared = ResponseCache::default();
+        let cached = AtomicU64::new(0);
+        let done = AtomicU64::new(0);
         let seen = || Some([0, done.load(Ordering::Relaxed), 0]);
         let ask = async || {
             let make = async || {

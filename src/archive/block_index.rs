@@ -20,7 +20,8 @@ pub(super) enum Key {
 
 impl Key {
     pub fn of(id: &Cid) -> Self {
-        let (codec, hash) = (id.codec(), id.hash());
+        let codec = id.codec();
+        let hash = id.hash();
         match (codec.try_into(), hash.code().try_into(), hash.digest().try_into()) {
             (Ok(codec), Ok(code), Ok(digest)) => {
                 Self::Compact { is_v0: id.version() == ::cid::Version::V0, codec, code, digest }
@@ -83,9 +84,12 @@ impl BlockTable {
         if self.row_of(id).is_some() {
             return false;
         }
-        let (Self { rows, table, hasher, .. }, key) = (self, Key::of(id));
+        let Self { rows, table, hasher, .. } = self;
+        let key = Key::of(id);
         let hash = hasher.hash_one(&key);
-        let (reached, aliased, indexed) = (false, false, false);
+        let reached = false;
+        let aliased = false;
+        let indexed = false;
         rows.push(BlockEntry { key, offset, len, head, reached, aliased, indexed });
         let hash_of = |row: &u32| hasher.hash_one(&rows[*row as usize].key);
         table.insert_unique(hash, rows.len() as u32 - 1, hash_of);

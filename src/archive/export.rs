@@ -45,7 +45,9 @@ fn list(
             soon(&next.cid, next.size);
         }
     };
-    let (mut seen, mut inlined, mut order) = (HashSet::new(), HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut inlined = HashSet::new();
+    let mut order = Vec::new();
     let mut stack: Vec<Child> = roots.iter().rev().map(|id| (*id).into()).collect();
     while let Some(Child { cid: id, inline, size }) = stack.pop() {
         if let Some(at) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {

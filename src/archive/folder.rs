@@ -73,7 +73,8 @@ impl Shelf {
                 continue;
             }
             let before = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
-            let (offset, len) = (section.offset + before, section.data.len() as u32);
+            let offset = section.offset + before;
+            let len = section.data.len() as u32;
             self.blocks.entry(Key::of(&section.cid)).or_insert(BlockLocation {
                 archive,
                 offset,

@@ -117,9 +117,10 @@ fn fill(
     let mut inodes = prepare("INSERT OR IGNORE INTO inodes VALUES (?1, ?2)")?;
     let mut names = prepare("INSERT OR REPLACE INTO names VALUES (?1, ?2, ?3, 0)")?;
     let mut xattrs = prepare("INSERT INTO xattrs VALUES (?1, ?2, ?3)")?;
-    let (max_rows, max_xattrs) =
-        (dag_stats.max_entries(), BASE_XATTRS + XATTRS_PER_LINK * dag_stats.links);
-    let (mut top, mut xattr_bytes) = (None, 0);
+    let max_rows = dag_stats.max_entries();
+    let max_xattrs = BASE_XATTRS + XATTRS_PER_LINK * dag_stats.links;
+    let mut top = None;
+    let mut xattr_bytes = 0;
     for table in TABLES {
         let path = dir.join(file_name(table));
         let batch = rows_per_batch(&path, max_rows)?;
@@ -138,7 +139,9 @@ fn fill(
                     if row.parent == ino && top.replace(ino).is_some() {
                         return Err(unusable("more than one root inode"));
                     }
-                    let (kind, mode, rdev) = (row.kind, row.mode & 0o7777, row.rdev);
+                    let kind = row.kind;
+                    let mode = row.mode & 0o7777;
+                    let rdev = row.rdev;
                     let kept = Attributes { kind, mode, uid: row.uid, gid: row.gid, rdev, times };
                     let kept = postcard::to_stdvec(&kept).map_err(spool_error)?;
                     if inodes.execute(params![key(ino), kept]).map_err(spool_error)? == 0 {

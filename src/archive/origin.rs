@@ -23,13 +23,15 @@ fn content((link, blocks): (Link, u64)) -> ImportContent {
 
 /// Returns the origin of a symbolic link or an empty file.
 pub(super) fn of_node(archive: &Archive, id: &Cid, block: &Bytes) -> Origin {
-    let (cid, tsize) = (archive.original_cid(id).to_string(), block.len() as u64);
+    let cid = archive.original_cid(id).to_string();
+    let tsize = block.len() as u64;
     Origin { cid, tsize, state: String::new(), block: Some(BASE64.encode(block)) }
 }
 
 /// Returns the origin of a file whose content does not have the CID `id` itself.
 pub(super) fn of_file(archive: &Archive, id: &Cid, content: &Link) -> Origin {
-    let (cid, state) = (archive.original_cid(id).to_string(), Origin::state_of(Some(&content.cid)));
+    let cid = archive.original_cid(id).to_string();
+    let state = Origin::state_of(Some(&content.cid));
     Origin { cid, tsize: content.tsize, state, block: None }
 }
 
@@ -122,7 +124,9 @@ impl DirectoryOrigin {
         root: &Cid,
         sink: &mut Sink<'_>,
     ) -> Result<(Origin, Option<ImportContent>), ArchiveError> {
-        let (mut file, mut seen, mut tsize) = (BlockFile::concatenation(), HashSet::new(), 0);
+        let mut file = BlockFile::concatenation();
+        let mut seen = HashSet::new();
+        let mut tsize = 0;
         let mut stack = self.nodes;
         stack.push(Key::of(root));
         while let Some(key) = stack.pop() {
@@ -146,7 +150,8 @@ impl DirectoryOrigin {
                 file.push(&id, data, sink)?;
             }
         }
-        let (cid, state) = (archive.original_cid(root).to_string(), self.digest.state());
+        let cid = archive.original_cid(root).to_string();
+        let state = self.digest.state();
         Ok((Origin { cid, tsize, state, block: None }, file.finish(sink)?.map(content)))
     }
 }

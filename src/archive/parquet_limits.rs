@@ -35,7 +35,8 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         MetadataError::Checkpoint(format!("{name} of the archive is damaged: {reason}"))
     };
     let file = File::open(path)?;
-    let (len, mut footer) = (file.metadata()?.len(), [0; 4]);
+    let len = file.metadata()?.len();
+    let mut footer = [0; 4];
     file.read_exact_at(
         &mut footer,
         len.checked_sub(8).ok_or_else(|| damaged(&"it is truncated"))?,
@@ -49,7 +50,9 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
     if schema.columns().iter().any(|column| column.max_rep_level() > 0) {
         return Err(damaged(&"a column holds lists").into());
     }
-    let (mut rows, mut stored, mut largest) = (0u64, 0u64, 1);
+    let mut rows = 0u64;
+    let mut stored = 0u64;
+    let mut largest = 1;
     for group in metadata.row_groups() {
         rows = rows.saturating_add(group.num_rows().cast_unsigned());
         if rows > max_rows {
@@ -58,7 +61,8 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         let mut decoded = 0u64;
         for column in group.columns() {
             let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
-            let (start, size) = (start.cast_unsigned(), column.compressed_size().cast_unsigned());
+            let start = start.cast_unsigned();
+            let size = column.compressed_size().cast_unsigned();
             stored = stored.saturating_add(size);
             if start.saturating_add(size) > len || stored > len {
                 return Err(damaged(&"its columns exceed the file size").into());
@@ -77,7 +81,8 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
 
 /// Returns the decoded size of a column chunk's largest page, or `None` if a header is malformed.
 fn largest_page(file: &File, mut at: u64, end: u64) -> std::io::Result<Option<u64>> {
-    let (mut largest, mut buffer) = (0, vec![0; MAX_HEADER]);
+    let mut largest = 0;
+    let mut buffer = vec![0; MAX_HEADER];
     while at < end {
         let head = &mut buffer[..MAX_HEADER.min((end - at) as usize)];
         file.read_exact_at(head, at)?;

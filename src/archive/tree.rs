@@ -332,8 +332,9 @@ impl Walk<'_, '_, '_> {
         cid: Cid,
         ino: Option<Ino>,
     ) -> Result<u64, ArchiveError> {
-        let (is_directory, atime, mtime) =
-            (node.kind == FileKind::Directory, node.atime, node.mtime);
+        let is_directory = node.kind == FileKind::Directory;
+        let atime = node.atime;
+        let mtime = node.mtime;
         let dag = self.dag_of(&node, cid);
         let node = self.step(Step::Make { place, path: path.clone(), node, dag })?;
         if let Some(origin) = origin.filter(|_| self.sink.is_some()) {
@@ -490,7 +491,8 @@ impl Walk<'_, '_, '_> {
         open: &PendingDirectory,
         lacks_names: bool,
     ) -> Result<(), ArchiveError> {
-        let (parent, mut last) = (open.node, None);
+        let parent = open.node;
+        let mut last = None;
         while let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
             && let Some((name, ino)) = rows.untaken(directory, last.as_ref())?
         {
@@ -522,7 +524,8 @@ impl Walk<'_, '_, '_> {
         if let Some(known) = self.nodes.get(id) {
             return Ok(known.clone());
         }
-        let (archive, file) = (self.archive, ImportNode::of(FileKind::File));
+        let archive = self.archive;
+        let file = ImportNode::of(FileKind::File);
         let is_raw = id.codec() == cid::RAW && !self.as_car;
         // A raw block is always a file, so it need not be loaded.
         let block = if is_raw { Bytes::new() } else { archive.load(id)? };

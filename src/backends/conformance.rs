@@ -142,12 +142,14 @@ async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
 async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
     let none = done("an empty presence query succeeds", backend.presence(&[]).await)?;
     equal("an empty presence query returns nothing", &none, &Vec::new())?;
-    let (here, gone) = (block(1, 11), block(2, 22));
+    let here = block(1, 11);
+    let gone = block(2, 22);
     let rule = "presence follows the order of the query, duplicates included";
     done("a block can be put", backend.put(&here).await)?;
     let asked = [gone.cid, here.cid, gone.cid, here.cid];
     let found = done("presence answers", backend.presence(&asked).await)?;
-    let (yes, no) = (Presence::Present(11), Presence::Absent);
+    let yes = Presence::Present(11);
+    let no = Presence::Absent;
     equal(rule, &found, &vec![no, yes, no, yes])
 }
 
@@ -213,7 +215,8 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
 async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
     let same = block(1, 100_000);
     let tasks = (0..16u64).map(|i| {
-        let (backend, same) = (Arc::clone(&backend), same.clone());
+        let backend = Arc::clone(&backend);
+        let same = same.clone();
         tokio::spawn(async move {
             let own = block(100 + i, 1000);
             backend.put_many(&[same.clone(), own.clone()]).await?;
@@ -235,7 +238,8 @@ async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
 }
 
 async fn deletes(backend: &dyn Backend) -> Check {
-    let (gone, kept) = (block(1, 10), block(2, 10));
+    let gone = block(1, 10);
+    let kept = block(2, 10);
     done("blocks can be put", backend.put_many(&[gone.clone(), kept.clone()]).await)?;
     if !backend.capabilities().delete {
         let rule = "a backend without delete says Unsupported";
@@ -256,14 +260,16 @@ async fn deletes(backend: &dyn Backend) -> Check {
     done("several blocks can be deleted", backend.delete_many(&wanted).await)?;
     let cids: Vec<Cid> = many.iter().map(|block| block.cid).collect();
     let presence = done("presence answers", backend.presence(&cids).await)?;
-    let (here, gone) = (Presence::Present(20), Presence::Absent);
+    let here = Presence::Present(20);
+    let gone = Presence::Absent;
     let wanted = vec![here, gone, here, gone, here, here];
     equal("those that were named are gone, others stay", &presence, &wanted)?;
     done("an empty batch can be deleted", backend.delete_many(&[]).await)
 }
 
 async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>, Violation> {
-    let (mut seen, mut from) = (Vec::new(), None::<String>);
+    let mut seen = Vec::new();
+    let mut from = None::<String>;
     loop {
         let page = done("a page can be listed", backend.list(from.as_deref(), limit).await)?;
         let len = page.blocks.len();
@@ -326,7 +332,8 @@ async fn lists_while_blocks_go(backend: &dyn Backend) -> Check {
 }
 
 async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
-    let (one, two) = (cid::of_raw(b"1"), cid::v0(&cid::sha256(b"2")));
+    let one = cid::of_raw(b"1");
+    let two = cid::v0(&cid::sha256(b"2"));
     let longest = format!("l/{}", "x".repeat(longest - 2));
     let given = ["volumes/v/b", "volumes/v/a", "volumes/v-1", "other", "volumes/v.x_0/1", &longest];
     for name in given {

@@ -413,7 +413,8 @@ fn open_parsed(
     if let Some(path) = parsed.config.local_path() {
         require_plugged_in(&spec.url, path, create)?;
     }
-    let (options, deadline) = (parsed.options, spec.open_deadline(OPEN_DEADLINE, create));
+    let options = parsed.options;
+    let deadline = spec.open_deadline(OPEN_DEADLINE, create);
     let context = OpenContext { options, create, cache_dir, listing_cache, deadline, plain_folder };
     let backend = parsed.config.open(context)?;
     Ok(Plain { backend, is_on_ipfs: parsed.kind.is_on_ipfs })

@@ -17,7 +17,8 @@ use crate::runtime::Mount;
 /// # Errors
 /// Fails if an existing path component cannot be read.
 pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
-    let (a, b) = (Resolved::of(a)?, Resolved::of(b)?);
+    let a = Resolved::of(a)?;
+    let b = Resolved::of(b)?;
     if a.path.starts_with(&b.path) || b.path.starts_with(&a.path) {
         return Ok(true);
     }
@@ -122,7 +123,8 @@ pub fn refuse_overlap(
     let places = [("volume folder", Some(volume)), ("mountpoint", mountpoint)];
     for (what, place) in places.into_iter().filter_map(|(what, place)| Some((what, place?))) {
         let clash = overlaps(backend, place).map_err(|error| {
-            let (one, two) = (backend.display(), place.display());
+            let one = backend.display();
+            let two = place.display();
             let message =
                 format!("cannot tell whether {one} and {two} lie inside each other: {error}");
             BackendError::new(ErrorKind::Unavailable, message).caused_by(error)

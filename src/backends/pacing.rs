@@ -234,7 +234,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_the_rate_does_not_use_up_the_deadline() {
-        let (start, rate) = (Instant::now(), Arc::new(RequestRate::new(2)));
+        let start = Instant::now();
+        let rate = Arc::new(RequestRate::new(2));
         let requests = futures_util::future::join_all((0..21).map(|_| admit_request()));
         let call = with_request_rate(Some(rate), unless_stalled(SECOND, None, requests));
         assert!(call.await.is_some());

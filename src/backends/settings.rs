@@ -303,7 +303,8 @@ impl PlaceSettings {
     pub(super) fn of(url: &Url) -> Self {
         let mut settings = Self::default();
         for (key, value) in url.query_pairs() {
-            let (key, value): (Cow<'_, str>, Cow<'_, str>) = (key, value);
+            let key: Cow<'_, str> = key;
+            let value: Cow<'_, str> = value;
             if let Some(Err(reason)) = settings.set(&key, &value) {
                 tracing::warn!(%reason, "ignoring an invalid backend setting");
             }

@@ -193,7 +193,8 @@ impl BackendSpec {
         if self.is_encrypted() {
             return self.clone();
         }
-        let (encrypt, packs) = (Setting::ENCRYPT.key, Setting::PACKS.key);
+        let encrypt = Setting::ENCRYPT.key;
+        let packs = Setting::PACKS.key;
         self.keeping(|key| key != encrypt && key != packs, &[(encrypt.into(), "1".into())])
     }
 

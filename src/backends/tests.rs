@@ -102,7 +102,8 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         for one in some(0).iter().chain(&some(100)).chain([&block(200)]) {
             assert_eq!(place.get(&one.cid, None).await.unwrap(), one.data, "{settings}");
         }
-        let (mut listed, mut from) = (0, None::<String>);
+        let mut listed = 0;
+        let mut from = None::<String>;
         loop {
             let page = place.list(from.as_deref(), 100).await.unwrap();
             listed += page.blocks.len();
@@ -300,7 +301,8 @@ async fn forwards<A: Around>(around: A) {
     let wrapped = Wrapped::new(inner.clone(), around);
     assert_eq!((wrapped.kind(), wrapped.location().as_str()), ("recording", "here"));
     assert_eq!(wrapped.capabilities().failure_domain, "recorded");
-    let (one, two) = (block(1), block(2));
+    let one = block(1);
+    let two = block(2);
     wrapped.put(&one).await.unwrap();
     wrapped.put_many(&[one.clone(), two]).await.unwrap();
     assert_eq!(wrapped.get(&one.cid, Some(1..2)).await.unwrap(), "g");

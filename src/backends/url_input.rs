@@ -93,7 +93,8 @@ fn looks_like_settings(query: &str) -> bool {
 
 /// Returns the stored form of a setting. An invalid value is kept, for the parser to reject.
 pub(super) fn setting(key: &str, value: &str) -> (String, String) {
-    let (key, value) = (keyword(key), value.trim());
+    let key = keyword(key);
+    let value = value.trim();
     let expanded = |path: &str| Some(parse_path(path).ok()?.to_str()?.to_owned());
     let stored = match key.as_str() {
         key if FLAGS.contains(&key) => parse_bool(value).ok().map(|on| u8::from(on).to_string()),

@@ -36,7 +36,8 @@ pub(super) fn cid(
         .map(|name| name.trim().to_ascii_lowercase().parse())
         .transpose()
         .map_err(|e: UnknownProfile| usage(e.to_string()))?;
-    let (mut rows, mut lines) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut lines = Vec::new();
     for path in paths {
         // The volume's CID uses the volume's profile and includes hidden files.
         let is_known = requested.is_none() && !no_hidden;

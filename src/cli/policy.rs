@@ -29,7 +29,8 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
         PolicyVerb::Define { name, text, volume } => {
             let defined = Target::of_volume(volume)?.call(&DefinePolicy { name, text }, output)?;
             let verb = if defined.changed { "Updated" } else { "Defined" };
-            let (name, policy) = (&defined.name, &defined.policy);
+            let name = &defined.name;
+            let policy = &defined.policy;
             output.lines(&defined, &[format!("{verb} the policy {name}: {policy}")]);
             if !defined.changed {
                 output.note(&format!("apply it with `cairn policy set {name} PATH`"));
@@ -384,14 +385,17 @@ mod tests {
     #[test]
     fn accepts_text_and_path_in_either_order() {
         let dir = tempfile::tempdir().unwrap();
-        let (there, other) = (dir.path().join("archive"), dir.path().join("data"));
+        let there = dir.path().join("archive");
+        let other = dir.path().join("data");
         std::fs::create_dir(&there).unwrap();
         std::fs::create_dir(&other).unwrap();
         let order = |a: &Path, b: &Path| {
             let (text, path) = in_order(a.as_os_str().to_owned(), Some(b.as_os_str().to_owned()));
             (PathBuf::from(text), path.unwrap())
         };
-        let (text, none, gone) = (Path::new("min=3"), Path::new(""), dir.path().join("gone"));
+        let text = Path::new("min=3");
+        let none = Path::new("");
+        let gone = dir.path().join("gone");
         let wanted = |text: &Path, path: &Path| (text.to_owned(), path.to_owned());
         assert_eq!(order(text, &other), wanted(text, &other));
         assert_eq!(order(&other, text), wanted(text, &other));

@@ -143,7 +143,8 @@ fn upload(
 ) -> Result<Cid> {
     let (from, to) = std::io::pipe().map_err(failed)?;
     let (complete, is_complete) = tokio::sync::oneshot::channel();
-    let (kubo, bridge) = (Arc::clone(kubo), bridge.clone());
+    let kubo = Arc::clone(kubo);
+    let bridge = bridge.clone();
     let import =
         move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_complete));
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;

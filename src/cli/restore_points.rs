@@ -177,7 +177,8 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
 
 /// Describes a restore, except for how to undo it.
 pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
-    let (path, from) = (&done.path, describe(&done.from));
+    let path = &done.path;
+    let from = describe(&done.from);
     let is_unchanged = done.files + done.directories + done.removed + done.lost_files == 0;
     let mut lines = vec![if is_unchanged && done.blocked == 0 {
         format!("{path} already has every file that it had at {from}.")

@@ -184,7 +184,8 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         keep_within: rules.within.map(unambiguous),
     };
     let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
-    let (name, next) = (&added.schedule.name, local_time(&added.next));
+    let name = &added.schedule.name;
+    let next = local_time(&added.next);
     output.sentence(&added, &format!("Saved schedule \"{name}\". Its next run is at {next}."));
     if target.mountpoint().is_none() {
         output.note("schedules run only while the volume is mounted");
@@ -200,7 +201,8 @@ fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
     let mut table =
         Table::new(&["NAME", "TASK", "EVERY", "LAST RUN", "RESULT", "NEXT RUN", "TARGET"]);
     for status in schedules {
-        let (spec, last) = (&status.schedule, status.history.last());
+        let spec = &status.schedule;
+        let last = status.history.last();
         let at = spec.at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
         let next = status.running.as_ref().map_or_else(
             || local_time(&status.next),
@@ -276,7 +278,8 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
         }
         ScheduleVerb::Run(Named { name, target }) => {
             let run = find(target)?.call(&RunSchedule { name }, output)?;
-            let (detail, size) = (printable_once(&run.detail), ByteSize(run.bytes));
+            let detail = printable_once(&run.detail);
+            let size = ByteSize(run.bytes);
             let text = match run.result {
                 RunResult::Skipped => format!("Nothing has changed since {detail}."),
                 _ => format!("Finished in {}: {detail} ({size}).", duration(&run)),

@@ -116,10 +116,8 @@ fn is_directory_argument(word: &str) -> Result<bool> {
         return Ok(false);
     }
     let Ok(implied) = Target::of_volume(None) else { return Ok(true) };
-    let (quoted, volume) = (
-        shell_word(word),
-        shell_word(&crate::types::named_path(implied.volume()).to_string_lossy()),
-    );
+    let quoted = shell_word(word);
+    let volume = shell_word(&crate::types::named_path(implied.volume()).to_string_lossy());
     Err(usage(format!(
         "`{}` can be a snapshot name or a volume\nhint: for the volume, run `cairn snapshot create \
          --volume {quoted}`; for the name, add `--volume {volume}`",

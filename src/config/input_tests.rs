@@ -83,7 +83,8 @@ fn typed_values_equal_their_plain_form() {
         let expected = load(&format!("{key} = {plain}")).unwrap();
         assert_ne!(expected, Settings::default());
         assert_eq!(load(&format!("{key} = {typed}")).unwrap(), expected, "{key} = {typed}");
-        let (variable, text) = (key.replace('.', "_").to_uppercase(), typed.trim_matches('"'));
+        let variable = key.replace('.', "_").to_uppercase();
+        let text = typed.trim_matches('"');
         let overridden = load_with(b"", (&format!("CAIRN_{variable}"), text)).unwrap();
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), TEMPLATE).unwrap();

@@ -225,7 +225,8 @@ fn parse_entries<T: DeserializeOwned>(
         };
         let entry: T = entry.try_into().map_err(|error: toml::de::Error| {
             // The text ends with "in `KEY`" for a bad value, and quotes an unknown key first.
-            let (text, cause) = (error.to_string(), error.message());
+            let text = error.to_string();
+            let cause = error.message();
             let first_quoted = cause.split('`').nth(1).unwrap_or_default();
             match text.rsplit_once("\nin `").and_then(|(_, rest)| rest.split(['`', '.']).next()) {
                 Some(key) => fail(key, format!("{key}: {cause}")),

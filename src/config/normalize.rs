@@ -127,7 +127,8 @@ fn backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigErro
                 fail(name, format!("backends.{name} {cause}; write {name} = \"{example}\""))
             })
         };
-        let (id, url) = (text("id", "disk-b")?, text("url", "file:///mnt/disk-b/cairn")?);
+        let id = text("id", "disk-b")?;
+        let url = text("url", "file:///mnt/disk-b/cairn")?;
         let id: BackendId =
             id.trim().parse().map_err(|e| fail("id", format!("backends.id: {e}")))?;
         let url = BackendSpec::configured_url(url)

@@ -38,7 +38,8 @@ fn defaults() -> toml::Table {
 }
 
 fn tables() -> String {
-    let (defaults, mut text) = (defaults(), String::new());
+    let defaults = defaults();
+    let mut text = String::new();
     for section in KEYS.chunk_by(|one, next| one.section == next.section) {
         writeln!(text, "\n## `[{}]`\n", section[0].section).unwrap();
         text.push_str("| key and variable | type | default | applies | description |\n");
@@ -50,7 +51,8 @@ fn tables() -> String {
                 || *section == "backup"
                 || *section == "access" && !matches!(*name, "mount_flags" | "former_owner");
             let applies = if is_live { "now" } else { "next mount" };
-            let (variable, kind) = (key.variable(), type_name(*kind));
+            let variable = key.variable();
+            let kind = type_name(*kind);
             writeln!(
                 text,
                 "| `{name}`<br>`{variable}` | {kind} | `{default}` | {applies} | {description} |"

@@ -61,7 +61,8 @@ impl Config {
     ) -> Result<(Self, Vec<String>), ConfigError> {
         let path = Self::path(volume);
         let invalid = |reason: String| ConfigError::Invalid { path: path.clone(), reason };
-        let (mut settings, mut changed) = (Settings::default(), Vec::new());
+        let mut settings = Settings::default();
+        let mut changed = Vec::new();
         Self::edit_checked(volume, |document| {
             let read = |text: &str| Self::parse(&path, text, environment).map(|(config, _)| config);
             settings = read(&document.to_string())?;

@@ -47,7 +47,8 @@ impl<'a> Source<'a> {
     /// Returns an error at the line of `key`, whose parts are names or array indexes. If the file
     /// has only the start of `key`, the error has that line.
     pub(super) fn error(&self, key: &[&str], reason: impl Into<String>) -> ConfigError {
-        let (mut item, mut offset) = (Some(self.document.as_item()), None);
+        let mut item = Some(self.document.as_item());
+        let mut offset = None;
         for part in key {
             let named = item.and_then(Item::as_table_like).and_then(|t| t.get_key_value(part));
             item = match named {
@@ -80,7 +81,8 @@ fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
     let line = text.lines().nth(number - 1).unwrap_or_default().trim();
     let is_key = |key: &str| key.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
     if let Some((key, value)) = line.split_once('=').filter(|(key, _)| is_key(key.trim())) {
-        let (key, value) = (key.trim(), value.split('#').next().unwrap_or_default().trim());
+        let key = key.trim();
+        let value = value.split('#').next().unwrap_or_default().trim();
         let cause = if cause.contains("duplicate") {
             "the key is set twice; keep one".to_owned()
         } else if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}', '\u{201e}']) {

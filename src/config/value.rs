@@ -168,7 +168,8 @@ fn time(text: &str, unit: TimeUnit) -> Result<u64> {
     if text.strip_suffix('M').is_some_and(|number| !number.contains(char::is_alphabetic)) {
         return Err(usage(format!("`{text}` is ambiguous: write min or months as the unit")));
     }
-    let (nanos, unit_nanos) = (parse_duration(text)?.as_nanos(), unit.length().as_nanos());
+    let nanos = parse_duration(text)?.as_nanos();
+    let unit_nanos = unit.length().as_nanos();
     if !nanos.is_multiple_of(unit_nanos) {
         return Err(usage(format!("`{text}` is not a whole number of {}", unit.name())));
     }

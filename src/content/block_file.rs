@@ -48,7 +48,8 @@ impl BlockFile {
 
     /// Appends a block. `sink` receives it under its raw alias, and any completed nodes.
     pub fn push(&mut self, id: &Cid, data: Bytes, sink: &mut Sink<'_>) -> Result<(), ContentError> {
-        let (alias, len) = (cid::raw_alias(id), data.len() as u64);
+        let alias = cid::raw_alias(id);
+        let len = data.len() as u64;
         if self.is_car {
             let mut head = Vec::new();
             put_section_head(&mut head, id, len)?;

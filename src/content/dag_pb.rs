@@ -233,8 +233,11 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
 /// Decodes a link. Its fields must be in the order hash, name, size, each at most once.
 fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
     let mut fields = Fields { rest: bytes };
-    let (mut cid, mut name, mut tsize) = (None, Vec::new(), 0);
-    let (mut last, mut inline) = (0, None);
+    let mut cid = None;
+    let mut name = Vec::new();
+    let mut tsize = 0;
+    let mut last = 0;
+    let mut inline = None;
     while let Some((field, value)) = fields.next()? {
         if field <= last {
             return Err(damaged(format!("field {field} after field {last} in PBLink")));
@@ -306,7 +309,8 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
 
 fn decode_time(bytes: Bytes) -> Result<(i64, u32)> {
     let mut fields = Fields { rest: bytes };
-    let (mut seconds, mut nanos) = (None, 0);
+    let mut seconds = None;
+    let mut nanos = 0;
     while let Some((field, value)) = fields.next()? {
         match (field, value) {
             (1, Value::Varint(value)) => seconds = Some(value.cast_signed()),

@@ -47,7 +47,8 @@ fn read_back(root: &Link, blocks: &Blocks) -> Vec<u8> {
 fn edit(profile: &Profile, old: &[u8], new: &[u8], blocks: &Blocks) -> Rebuilt {
     let chunk = profile.chunk_size as usize;
     let root = import(profile, old, blocks);
-    let (mut changed, zeros) = (Changed::default(), Zeros::new(profile));
+    let mut changed = Changed::default();
+    let zeros = Zeros::new(profile);
     for (index, bytes) in new.chunks(chunk).enumerate() {
         let before = old.chunks(chunk).nth(index);
         if before != Some(bytes) {
@@ -156,7 +157,8 @@ proptest! {
 #[test]
 fn huge_zero_tree_is_built_read_and_counted() {
     let profile = Profile::UNIXFS_V1_2025;
-    let (blocks, zeros) = (Blocks::default(), Zeros::new(&profile));
+    let blocks = Blocks::default();
+    let zeros = Zeros::new(&profile);
     let leaves = 1u64 << 24;
     let one = leaf(&profile, &vec![7u8; 1 << 20]).0;
     let changed = Changed {
@@ -184,7 +186,8 @@ fn huge_zero_tree_is_built_read_and_counted() {
         loads.set(loads.get() + 1);
         blocks.borrow().get(id).cloned().ok_or(ContentError::Missing(*id))
     };
-    let (root, data) = (rebuilt.root, (leaves / 2) << 20);
+    let root = rebuilt.root;
+    let data = (leaves / 2) << 20;
     assert_eq!(seek(&root, 0, false, &zeros, &mut load).unwrap(), Some(data));
     assert_eq!(seek(&root, data, true, &zeros, &mut load).unwrap(), Some(data + (1 << 20)));
     assert_eq!(seek(&root, data + (1 << 20), false, &zeros, &mut load).unwrap(), None);
@@ -218,7 +221,8 @@ fn huge_zero_tree_is_built_read_and_counted() {
 #[test]
 fn holes_of_a_repeated_subtree_are_counted_once() {
     let profile = Profile::UNIXFS_V1_2025;
-    let (blocks, zeros) = (Blocks::default(), Zeros::new(&profile));
+    let blocks = Blocks::default();
+    let zeros = Zeros::new(&profile);
     let mut children = vec![zeros.full(0).unwrap(), leaf(&profile, b"data").0];
     for _ in 0..4 {
         let (link, block) = super::dag::encode_inner(&profile, &children);
@@ -262,7 +266,8 @@ fn append_rehashes_only_ancestors_of_new_leaf() {
     // Only the new third node of level 1 and the root are hashed; the two full nodes are reused.
     assert_eq!((rebuilt.nodes_hashed, rebuilt.nodes_loaded), (2, 1));
     let middle = changed(5, &vec![7u8; 1 << 20]);
-    let (old, changes) = (Some(&rebuilt.root), (&middle, &known));
+    let old = Some(&rebuilt.root);
+    let changes = (&middle, &known);
     let again = rebuild(&profile, old, size, changes, &mut loader(&blocks), sink).unwrap();
     assert_eq!((again.nodes_hashed, again.nodes_loaded), (2, 2));
 }

@@ -101,7 +101,9 @@ pub fn seek(
     if offset >= root.size {
         return Ok(None);
     }
-    let (mut found, mut reached, mut loaded) = (None, offset, 0);
+    let mut found = None;
+    let mut reached = offset;
+    let mut loaded = 0;
     let mut load = |id: &Cid| {
         loaded += 1;
         if loaded > MAX_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }

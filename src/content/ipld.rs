@@ -97,7 +97,9 @@ fn cbor_head(rest: &mut &[u8]) -> Option<(u8, u64)> {
 
 /// Scans the items without building them, so nesting costs no memory and any inline CID fits.
 fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
-    let (mut children, mut expected, mut is_link) = (Vec::new(), 1u64, false);
+    let mut children = Vec::new();
+    let mut expected = 1u64;
+    let mut is_link = false;
     while expected > 0 {
         let (major, argument) =
             cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
@@ -131,7 +133,8 @@ fn json_link(value: &Value) -> Option<WideCid> {
 
 fn json_children(data: &[u8]) -> Result<Vec<Child>> {
     let top: Value = serde_json::from_slice(data).map_err(damaged)?;
-    let (mut children, mut stack) = (Vec::new(), vec![&top]);
+    let mut children = Vec::new();
+    let mut stack = vec![&top];
     while let Some(value) = stack.pop() {
         match (json_link(value), value) {
             (Some(link), _) => children.push(link.into()),
@@ -196,12 +199,14 @@ mod tests {
 
     #[test]
     fn links_and_paths_agree_in_both_codecs() {
-        let (a, b) = (cid::of_raw(b"a"), cid::of_raw(b"b"));
+        let a = cid::of_raw(b"a");
+        let b = cid::of_raw(b"b");
         let cbor = ipld!({"k": [1.5, a, "text"], "m": {"n": b}});
         let cbor = serde_ipld_dagcbor::to_vec(&cbor).unwrap();
         let json = format!(r#"{{"k":[1.5,{{"/":"{a}"}},"text"],"m":{{"n":{{"/":"{b}"}}}}}}"#);
         for (codec, data) in [(cid::DAG_CBOR, cbor), (DAG_JSON, json.into_bytes())] {
-            let (id, data) = (cid::v1(codec, &cid::sha256(&data)), Bytes::from(data));
+            let id = cid::v1(codec, &cid::sha256(&data));
+            let data = Bytes::from(data);
             let found: Vec<Cid> = children(&id, &data).unwrap().iter().map(|one| one.cid).collect();
             assert_eq!(found, [a, b]);
             assert_eq!(follow(&id, &data, &["k", "1", "below"]), PathEnd::Link(a, 2));

@@ -182,7 +182,8 @@ impl Measure<'_> {
         let Node::File { data, links, size, metadata } = parse_node(id, &block)? else {
             return Err(malformed(id, "not a file or file chunk"));
         };
-        let (mut tsize, mut blocks) = (block.len() as u64, 1u64);
+        let mut tsize = block.len() as u64;
+        let mut blocks = 1u64;
         let mut below: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
         let prefix_len = self.prefix.len();
         self.open_nodes_with_data += usize::from(!data.is_empty());

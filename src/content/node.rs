@@ -199,7 +199,9 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
     if bits as usize != node.links.len() {
         return Err(damaged(format!("{} links, {bits} bits", node.links.len())));
     }
-    let (mut entries, mut shards, mut buckets) = (Vec::new(), Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut shards = Vec::new();
+    let mut buckets = Vec::new();
     let order = node.links.iter().map(|link| link.cid).collect();
     let mut last = None;
     for link in node.links {

@@ -309,8 +309,8 @@ fn foreign_tree_has_no_profile_and_is_not_extended() {
     let profile = Profile::UNIXFS_V1_2025;
     let blocks = Blocks::default();
     let chunk = 1 << 20;
-    let (long, short) =
-        (leaf(&profile, &vec![1; chunk + chunk / 2]).0, leaf(&profile, &vec![2; chunk / 2]).0);
+    let long = leaf(&profile, &vec![1; chunk + chunk / 2]).0;
+    let short = leaf(&profile, &vec![2; chunk / 2]).0;
     // Leaves of 1.5 and 0.5 MiB: the right count for 2 MiB, but the wrong boundary.
     let links = [long, short].map(|l| PbLink { cid: l.cid, name: Vec::new(), tsize: l.tsize });
     let message = UnixFs {
@@ -346,7 +346,8 @@ proptest! {
         let profile = Profile { chunk_size: 4, max_links: 3, ..base };
         let blocks = Blocks::default();
         let root = import_file(&profile, &mut &bytes[..], &mut keep(&blocks)).unwrap();
-        let (from, to) = (from.min(bytes.len()), (from + len).min(bytes.len()));
+        let to = (from + len).min(bytes.len());
+let from = from.min(bytes.len());
         let mut out = Vec::new();
         leaves(&root, from as u64..to.max(from) as u64, &mut loader(&blocks), &mut |span| {
             let block = blocks.borrow()[&span.cid].clone();

@@ -45,7 +45,8 @@ impl Zeros {
     pub fn new(profile: &Profile) -> Self {
         let zeros = vec![0; profile.chunk_size as usize];
         let (link, block) = leaf(profile, &zeros);
-        let (mut full, mut nodes) = (vec![link], Vec::new());
+        let mut full = vec![link];
+        let mut nodes = Vec::new();
         for _ in 0..LEVELS {
             let Some(below) = full.last().copied() else { break };
             if below.size.checked_mul(profile.max_links as u64).is_none() {

@@ -80,7 +80,8 @@ impl DaemonState {
         if let Some(node) = self.node().filter(|_| message.name() == GetStats::NAME) {
             node.update_gauges(&volume);
         }
-        let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
+        let mountpoint = self.mountpoint.as_deref();
+        let name_editor = &self.name_editor;
         let requests = &self.requests;
         let response = match message.name() {
             ListPinRequests::NAME => message.serve(|request| requests.list(&volume, &request)),

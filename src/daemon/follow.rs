@@ -45,10 +45,12 @@ impl DaemonState {
         let mut query = request.query;
         let ended =
             || Ok(EventsResponse::Ended { ended: "the volume is being unmounted".to_owned() });
-        let (mut contents, mut resolved_at) = (HashSet::new(), None);
+        let mut contents = HashSet::new();
+        let mut resolved_at = None;
         loop {
             let Some(volume) = self.volume.lock().clone() else { return ended() };
-            let (events, log) = (volume.events.clone(), Arc::clone(&volume.log));
+            let events = volume.events.clone();
+            let log = Arc::clone(&volume.log);
             let paths = Arc::clone(&volume.paths);
             events.flush();
             // A file that is written while it is followed gets a new CID.

@@ -85,7 +85,9 @@ impl Source for BlockSource {
         if self.unknown.get(id).is_some_and(|since| since.elapsed() < NEGATIVE_CACHE_TTL) {
             return Err(block_not_found(id));
         }
-        let (weak, id, unknown) = (self.volume.clone(), *id, Arc::clone(&self.unknown));
+        let weak = self.volume.clone();
+        let id = *id;
+        let unknown = Arc::clone(&self.unknown);
         let permits = Arc::clone(&self.fetch_permits);
         let permit = permits.acquire_owned().await.map_err(|_| unmounting_error())?;
         let read = move || {
@@ -178,9 +180,11 @@ impl FileTree {
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
         };
-        let (mut at, mut record) =
-            (Ino::ROOT, volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?);
-        let (mut todo, mut above, mut links) = (parts(path), Vec::new(), 0);
+        let mut at = Ino::ROOT;
+        let mut record = volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?;
+        let mut todo = parts(path);
+        let mut above = Vec::new();
+        let mut links = 0;
         while let Some(part) = todo.pop() {
             if part.is_empty() || part == b"." {
                 continue;

@@ -171,8 +171,8 @@ impl DaemonState {
     }
 
     pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>> {
-        let (volume, UploadTarget { path, expected, access, is_archive }) =
-            (self.volume()?, target);
+        let volume = self.volume()?;
+        let UploadTarget { path, expected, access, is_archive } = target;
         if *is_archive {
             return ArchiveUpload::begin(volume, path);
         }
@@ -271,12 +271,14 @@ impl Handler for DaemonState {
         expected: Expected,
         access: &Access,
     ) -> Result<Box<dyn Upload>, Failure> {
-        let (path, access) = (path.to_vec(), access.clone());
+        let path = path.to_vec();
+        let access = access.clone();
         Ok(self.route_upload(UploadTarget { path, expected, access, is_archive: false })?)
     }
 
     fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
-        let (expected, access) = (Expected::Nothing, Access::All);
+        let expected = Expected::Nothing;
+        let access = Access::All;
         Ok(self.route_upload(UploadTarget {
             path: path.to_vec(),
             expected,
@@ -286,7 +288,8 @@ impl Handler for DaemonState {
     }
 
     fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
-        let (expected, access) = (expected.clone(), access.clone());
+        let expected = expected.clone();
+        let access = access.clone();
         let target = UploadTarget { path: path.to_vec(), expected, access, is_archive: false };
         match self.forwarder(&printable_path(path))? {
             Some(node) => Ok(node.forward_removal(target).map(|()| self.show_own_change())?),

@@ -67,7 +67,8 @@ fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
 
 /// Waits briefly for `listen` to become free, since a daemon that just stopped may still hold it.
 fn wait_for_address(listen: SocketAddr) {
-    let (start, pause) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pause = Shutdown::default();
     while TcpListener::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         && start.elapsed() < ADDRESS_IN_USE_TIMEOUT
         && !pause.wait(Duration::from_millis(50))
@@ -127,7 +128,9 @@ fn listen_at(
     let folder = daemon_state.mountpoint.as_ref().unwrap_or(&volume.dir);
     let app = api::router(Arc::new(provider.for_folder(named_path(folder))));
     let (sender, receiver) = sync_channel(1);
-    let (until, ended, options) = (Arc::clone(daemon_state), ended.clone(), serve.clone());
+    let until = Arc::clone(daemon_state);
+    let ended = ended.clone();
+    let options = serve.clone();
     let serving = move || {
         // The receiver is gone if the mount was abandoned in the meantime.
         let report = |result| sender.send(result).unwrap_or_default();
@@ -228,7 +231,8 @@ impl DaemonState {
             self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
         let ended = Shutdown::default();
         let thread = {
-            let (volume, mut known) = (self.volume()?, self.url.lock());
+            let volume = self.volume()?;
+            let mut known = self.url.lock();
             if let Some(url) = &*known {
                 return Err(busy(format!(
                     "the dashboard is already served at {url}; run `cairn open`"

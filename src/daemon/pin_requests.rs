@@ -182,7 +182,8 @@ impl StoredRequest {
 impl PinRequestQueue {
     pub fn new(volume: &Path) -> Self {
         let path = volume.join("pin-requests.json");
-        let (all, addresses) = (Mutex::default(), Mutex::default());
+        let all = Mutex::default();
+        let addresses = Mutex::default();
         Self {
             path,
             all,
@@ -554,7 +555,8 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
 }
 
 fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
-    let (requests, imported) = (&daemon_state.requests, fetch_and_import(daemon_state, request));
+    let requests = &daemon_state.requests;
+    let imported = fetch_and_import(daemon_state, request);
     // After an unmount, the next mount restarts the request.
     let Ok(volume) = daemon_state.volume() else { return Ok(()) };
     if !requests.contains(&request.id) {
@@ -640,7 +642,8 @@ mod tests {
             origins: None,
             meta: Some([("a".to_owned(), "b".to_owned())].into()),
         };
-        let (id, details) = ("x".to_owned(), String::new());
+        let id = "x".to_owned();
+        let details = String::new();
         let mut request =
             StoredRequest { id, state: RequestState::Pinned, created: 5, pin, path: None, details };
         let filter = |change: fn(&mut RequestFilter)| {

@@ -186,7 +186,8 @@ impl PublicCids {
         id: Cid,
         wanted: &Wanted,
     ) -> Result<Option<Arc<Origin>>, BackendError> {
-        let (namespace, start) = (&volume.namespace, Instant::now());
+        let namespace = &volume.namespace;
+        let start = Instant::now();
         let inode = |ino| -> Result<Option<InodeRecord>, BackendError> {
             if_visible(namespace.inode(ino).map_err(metadata_error))
         };

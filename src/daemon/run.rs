@@ -325,7 +325,8 @@ fn serve_mount(
     };
     let volume = daemon.state.volume()?;
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
-    let (stop_signal, mountpoint) = (daemon.stop_signal.clone(), request.mountpoint.clone());
+    let stop_signal = daemon.stop_signal.clone();
+    let mountpoint = request.mountpoint.clone();
     let dir = volume.dir.clone();
     on_signals(&volume, move || {
         stop_signal.begin();
@@ -404,7 +405,8 @@ pub fn run_serve(
 /// the stop signal.
 fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool> {
     let gone = Shutdown::default();
-    let (signal, woken) = (gone.clone(), stop_signal.triggered.clone());
+    let signal = gone.clone();
+    let woken = stop_signal.triggered.clone();
     let wait = move || {
         session.wait();
         signal.trigger();

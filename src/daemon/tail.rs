@@ -63,7 +63,8 @@ enum Pause {
 pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std::io::Result<()> {
     let state = Arc::clone(state);
     Worker::new("cairn-follow").run(move || {
-        let (mut seen, mut is_failing) = (None, false);
+        let mut seen = None;
+        let mut is_failing = false;
         let mut idleness = Idleness { since: Instant::now(), sequence: None };
         let stop = &state.stop_signal.triggered;
         while let Ok(volume) = state.volume() {

@@ -112,7 +112,9 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
 fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS).map_err(failed)?;
     let roots: HashSet<Cid> = rows.into_iter().map(|(root, _)| root).collect();
-    let (start, mut seen, mut found) = (Instant::now(), 0, Vec::new());
+    let start = Instant::now();
+    let mut seen = 0;
+    let mut found = Vec::new();
     let mut stack = vec![(Ino::ROOT, String::new())];
     while let Some((directory, path)) = stack.pop() {
         let mut after = 0;

@@ -64,9 +64,11 @@ pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<Own
 /// other users get slower reads.
 pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
     // Avoid sending a request to the mount itself; see `session::mount`.
-    let (flags, nothing) = (AtFlags::STATX_DONT_SYNC, StatxFlags::empty());
+    let flags = AtFlags::STATX_DONT_SYNC;
+    let nothing = StatxFlags::empty();
     let found = rustix::fs::statx(rustix::fs::CWD, mountpoint, flags, nothing)?;
-    let (major, minor) = (found.stx_dev_major, found.stx_dev_minor);
+    let major = found.stx_dev_major;
+    let minor = found.stx_dev_minor;
     std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), kib.to_string())
 }
 

@@ -56,7 +56,8 @@ impl Drop for ThreadPool {
 }
 
 fn work(queue: &Mutex<Queue>) {
-    let (mut queue, wake) = (queue.lock(), Arc::new(Condvar::new()));
+    let mut queue = queue.lock();
+    let wake = Arc::new(Condvar::new());
     loop {
         if let Some(job) = queue.jobs.pop_front() {
             MutexGuard::unlocked(&mut queue, job);

@@ -102,9 +102,12 @@ async fn node_passes_backend_conformance() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn token_grants_only_its_role() {
     let served = Served::start("file");
-    let (one, two) = (block("one"), block("two"));
+    let one = block("one");
+    let two = block("two");
     let open = |token: &str| tokio::task::block_in_place(|| served.open(token));
-    let (reader, writer, admin) = (open(READ).unwrap(), open(WRITE).unwrap(), open(ADMIN).unwrap());
+    let reader = open(READ).unwrap();
+    let writer = open(WRITE).unwrap();
+    let admin = open(ADMIN).unwrap();
     writer.put(&one).await.unwrap();
     writer.put_name("n/a", &one.cid).await.unwrap();
     assert_eq!(reader.get(&one.cid, None).await.unwrap(), one.data);

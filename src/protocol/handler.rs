@@ -120,7 +120,8 @@ pub trait Handler: Send + Sync + 'static {
         command: &Command,
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value, Failure>> {
-        let (_, _) = (command, item);
+        let _ = command;
+        let _ = item;
         None
     }
 
@@ -157,7 +158,7 @@ pub trait Handler: Send + Sync + 'static {
     /// Records an audit entry for a change requested over HTTP: the caller, the request and its
     /// outcome.
     fn audit(&self, who: &str, what: &str, outcome: &str) {
-        let (_, _, _) = (who, what, outcome);
+        let _ = (who, what, outcome);
     }
 }
 

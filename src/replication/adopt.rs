@@ -66,7 +66,8 @@ fn is_whole(
     if root.codec() == cid::RAW {
         return there(&[(*root, Some(record.size))]);
     }
-    let (failure, mut met) = (RefCell::new(None), VisitedBlocks::default());
+    let failure = RefCell::new(None);
+    let mut met = VisitedBlocks::default();
     let fail = |error: ReplicationError| {
         *failure.borrow_mut() = Some(error);
         ContentError::Io(std::io::Error::other("stopped"))
@@ -185,7 +186,8 @@ impl Replicator {
         let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(unreachable)?;
         let calls = shared.calls.until(down);
         rescan(&*backend, &calls)?;
-        let (mut found, mut after) = (Adopted::default(), None);
+        let mut found = Adopted::default();
+        let mut after = None;
         loop {
             let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(found) };

@@ -135,7 +135,8 @@ impl Loss {
     /// Adds a referenced pin to the simulation.
     pub fn add(&mut self, root: &Cid, record: &ContentRecord, policy: &Policy) {
         self.contents += 1;
-        let (min, target) = (usize::from(policy.min), usize::from(policy.target));
+        let min = usize::from(policy.min);
+        let target = usize::from(policy.target);
         let had = self.before.held(&record.copies, policy.distinct).len();
         if had == 0 {
             // Data held only by the local cache is lost with the cache.
@@ -200,7 +201,8 @@ impl Loss {
 
     /// Forecasts the re-replication of one pin and adds it to the totals.
     fn heal(&mut self, root: &Cid, kept: &ContentRecord, policy: &Policy) {
-        let (bytes, target) = (kept.stored_bytes(), usize::from(policy.target));
+        let bytes = kept.stored_bytes();
+        let target = usize::from(policy.target);
         let content = Content { root, record: kept, policy };
         let moment = Moment { places: &self.after, now: self.now, proof_age: self.proof_age };
         let coming = forecast(&content, &moment);
@@ -257,7 +259,9 @@ impl Loss {
     #[must_use]
     pub fn takes(healed: &Healed, pace: Pace) -> Option<Duration> {
         #[expect(clippy::cast_precision_loss, reason = "rounded for people")]
-        let (bytes, limit) = (healed.bytes as f64, pace.limit.map(|limit| limit as f64));
+        let bytes = healed.bytes as f64;
+        #[expect(clippy::cast_precision_loss, reason = "rounded for people")]
+        let limit = pace.limit.map(|limit| limit as f64);
         let rate = match (pace.measured.filter(|rate| *rate > 0.0), limit) {
             (Some(measured), Some(limit)) => measured.min(limit),
             (Some(one), None) | (None, Some(one)) => one,
@@ -273,7 +277,8 @@ impl Loss {
         let price = |id: &BackendId| {
             self.after.get(id).map_or_else(Price::default, |place| place.settings.price)
         };
-        let (mut once, mut month) = (0u128, 0u128);
+        let mut once = 0u128;
+        let mut month = 0u128;
         for (id, healed) in &self.healed {
             let price = price(id);
             once += u128::from(price.request.0) * u128::from(healed.blocks);
@@ -385,7 +390,11 @@ mod tests {
             let ids: Vec<BackendId> = gone.iter().filter_map(|n| all.get(*n)).map(|p| p.id.clone()).collect();
             let places = Places::new(all.clone());
             let mut loss = Loss::new(&ids, &moment(&places));
-            let (mut lost, mut uncertain, mut min, mut target, mut lacking) = (0, 0, 0, 0, 0);
+            let mut lost = 0;
+            let mut uncertain = 0;
+            let mut min = 0;
+            let mut target = 0;
+            let mut lacking = 0;
             for (n, row) in rows.iter().enumerate() {
                 let copies: Vec<(usize, CopyState)> =
                     row.iter().map(|(place, state)| (*place, STATES[*state])).collect();
@@ -404,7 +413,8 @@ mod tests {
                 let proven = left.iter().any(|n| row[n] == 1 && !(domains[*n].1 && *n > 0));
                 lost += u64::from(!claimed_anywhere);
                 uncertain += u64::from(claimed_anywhere && !proven);
-                let (before, after) = (apart(&good), apart(&left));
+                let before = apart(&good);
+                let after = apart(&left);
                 min += u64::from(before >= usize::from(policy.min) && after < usize::from(policy.min));
                 target += u64::from(before >= usize::from(policy.target) && after < usize::from(policy.target));
                 lacking += u64::from(after > 0 && after < usize::from(policy.target));

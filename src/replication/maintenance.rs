@@ -21,7 +21,8 @@ impl Replicator {
     /// Reopens a backend, probes it and refreshes its usage.
     fn reopen(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
         let calls = &self.shared.calls;
-        let (wanted, dir) = (spec.clone(), self.shared.options.places_dir.clone());
+        let wanted = spec.clone();
+        let dir = self.shared.options.places_dir.clone();
         let opening = async {
             let registry = Arc::clone(&self.shared.registry);
             let open = move || registry.open(&wanted, dir.as_deref());

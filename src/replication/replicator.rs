@@ -279,7 +279,8 @@ impl Replicator {
         // A sweep queues the copies that a newly plugged-in disk lacks.
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_scan(true);
-        let (mut last, mut moved) = (self.progress(), Instant::now());
+        let mut last = self.progress();
+        let mut moved = Instant::now();
         // Long enough for two probes and two upload attempts.
         let times = shared.machine.options();
         let patience = times.retry_interval * 2 + times.backoff.0 * 3;
@@ -441,7 +442,9 @@ impl Replicator {
     }
 
     pub(crate) fn fetch_until(&self, roots: &[Cid], cancel: &Cancel) -> Result<u64> {
-        let (mut count, mut first, mut downloaded) = (0, Ok(()), Vec::new());
+        let mut count = 0;
+        let mut first = Ok(());
+        let mut downloaded = Vec::new();
         for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots, cancel)) {
             match result {
                 Ok(blocks) => {

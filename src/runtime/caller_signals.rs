@@ -307,7 +307,11 @@ mod tests {
 
     #[test]
     fn only_fatal_signals_end_a_wait() {
-        let (int, usr1, chld, stop, term) = (bit(2), bit(10), bit(17), bit(19), bit(15));
+        let int = bit(2);
+        let usr1 = bit(10);
+        let chld = bit(17);
+        let stop = bit(19);
+        let term = bit(15);
         let cases = [
             (signals(0, 0, 0, 0), Verdict::Wait),
             (signals(KILL, u64::MAX, 0, 0), Verdict::Terminating),
@@ -353,7 +357,8 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
-        let (mine, nobody) = (callers.watch(child.id()).unwrap(), callers.watch(0).unwrap());
+        let mine = callers.watch(child.id()).unwrap();
+        let nobody = callers.watch(0).unwrap();
         assert_eq!(callers.waiting(), 2);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         let bridge = crate::runtime::bridge::Bridge::start(1).unwrap();

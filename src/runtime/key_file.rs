@@ -50,7 +50,8 @@ pub(crate) fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 /// Returns the content lines of `section`. Lines before the first header belong to the default
 /// section, or to any section if there are no headers.
 fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str)>, KeyFileError> {
-    let (mut leading, mut wanted) = (Vec::new(), None::<Vec<_>>);
+    let mut leading = Vec::new();
+    let mut wanted = None::<Vec<_>>;
     let mut is_wanted = None;
     for (number, line) in content_lines(text) {
         if let Some(header) = line.strip_prefix('[') {

@@ -95,7 +95,8 @@ mod tests {
     #[test]
     fn items_stay_ordered_until_either_side_fails() {
         let run = |producer_fails_at: u8, consumer_fails_at: u8| {
-            let (mut items, mut taken) = (0..4, Vec::new());
+            let mut items = 0..4;
+            let mut taken = Vec::new();
             let make =
                 || Some(items.next()).filter(|item| *item != Some(producer_fails_at)).ok_or("made");
             let take = |item| (item != consumer_fails_at).then(|| taken.push(item)).ok_or("taken");

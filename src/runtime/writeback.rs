@@ -47,7 +47,8 @@ impl Writeback {
 /// drops pages that still have to be hashed.
 #[expect(unsafe_code, reason = "neither rustix nor nix wraps this system call")]
 fn begin(file: &File, range: Range<u64>) {
-    let (offset, len) = (range.start.cast_signed(), (range.end - range.start).cast_signed());
+    let offset = range.start.cast_signed();
+    let len = (range.end - range.start).cast_signed();
     // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
     let result = unsafe {
         libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE)

@@ -170,7 +170,9 @@ impl World {
         let pooled: Arc<dyn Disk> = Arc::new(PooledDisk::new(Arc::new(disk.clone()), open_files));
         let store =
             LocalStore::open_on(pooled.clone(), Path::new(ROOT), engine.clone(), &options())?;
-        let (ticket, waiting, staged) = (PackTicket::default(), Vec::new(), HashMap::new());
+        let ticket = PackTicket::default();
+        let waiting = Vec::new();
+        let staged = HashMap::new();
         Ok(Self { disk, pooled, open_files, engine, store, ticket, waiting, staged })
     }
 
@@ -196,7 +198,8 @@ impl World {
                     old.discard()?;
                 }
                 let options = StagingOptions { memory_limit: 1000, leaf_size: LEAF };
-                let (disk, dir) = (self.pooled.clone(), self.store.staging_dir());
+                let disk = self.pooled.clone();
+                let dir = self.store.staging_dir();
                 let mut staging = Staging::on(disk, &dir, Ino(*ino), 0, options);
                 staging.write_at(0, &file_bytes(*ino, *len), &NoBase)?;
                 if *sync {
@@ -296,7 +299,8 @@ impl World {
         let mut keep = Vec::new();
         for (ino, (sizes, pages)) in &records {
             let options = StagingOptions { memory_limit: 1000, leaf_size: LEAF };
-            let (disk, dir) = (Arc::new(self.disk.clone()), self.store.staging_dir());
+            let disk = Arc::new(self.disk.clone());
+            let dir = self.store.staging_dir();
             let staging = Staging::adopt_on(disk, &dir, *ino, *sizes, pages, options)
                 .unwrap_or_else(|e| panic!("record of inode {ino} has no bytes: {e}"));
             let mut bytes = vec![0; sizes.0 as usize + 1];

@@ -125,7 +125,8 @@ pub(super) struct PooledDisk {
 
 impl PooledDisk {
     pub fn new(inner: Arc<dyn Disk>, limit: usize) -> Self {
-        let (open, order) = (AtomicUsize::new(0), Mutex::default());
+        let open = AtomicUsize::new(0);
+        let order = Mutex::default();
         Self { inner, pool: Arc::new(Pool { limit, open, order }) }
     }
 
@@ -361,7 +362,8 @@ mod tests {
         let disk = real(4);
         std::thread::scope(|scope| {
             for thread in 0..8u64 {
-                let (dir, disk) = (dir.path(), &disk);
+                let dir = dir.path();
+                let disk = &disk;
                 scope.spawn(move || {
                     let files: Vec<PooledFile> =
                         (0..20).map(|n| create(disk, &dir.join(format!("{thread}-{n}")))).collect();
@@ -387,7 +389,8 @@ mod tests {
     fn a_renamed_file_is_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let disk = real(1);
-        let (one, two) = (dir.path().join("one"), dir.path().join("two"));
+        let one = dir.path().join("one");
+        let two = dir.path().join("two");
         let file = create(&disk, &one);
         file.write_at(0, b"bytes").unwrap();
         disk.rename(&one, &two).unwrap();

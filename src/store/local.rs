@@ -317,7 +317,8 @@ impl LocalStore {
     /// `NoSpace`, `TooLarge` (over [`Block::MAX_LEN`]), `Poisoned`, `Index`, `Io`.
     pub fn append(&self, blocks: &[Block]) -> Result<PackTicket> {
         let recent = self.gate.read();
-        let (mut fresh, mut bad) = (Vec::with_capacity(blocks.len()), Vec::new());
+        let mut fresh = Vec::with_capacity(blocks.len());
+        let mut bad = Vec::new();
         for block in blocks {
             if !self.is_indexed(&recent, &block.cid)? {
                 fresh.push(block);

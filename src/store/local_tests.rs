@@ -74,7 +74,8 @@ fn rewriting_content_repairs_corrupt_block() {
 
 #[test]
 fn large_block_halves_share_one_disk_read() {
-    let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let index = Arc::new(MemoryIndex::default());
     let block = Block::raw(Bytes::from(vec![7; 300_000]));
     let store = open(dir.path(), &index);
     store.sync(store.append(std::slice::from_ref(&block)).unwrap()).unwrap();

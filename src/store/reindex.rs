@@ -75,7 +75,9 @@ fn index_flat(
     let io = |error| StoreError::io(path, error);
     let file = File::open(path).map_err(io)?;
     let size = file.metadata().map_err(io)?.len();
-    let (mut changes, mut buffer, mut next) = (Vec::new(), Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut buffer = Vec::new();
+    let mut next = 0;
     while next < size {
         let offset = match rustix::fs::seek(&file, SeekFrom::Data(next)) {
             Ok(data) => data - data % leaf_bytes,

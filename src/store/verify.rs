@@ -23,7 +23,8 @@ impl LocalStore {
         report: &mut dyn FnMut(VerifyProblem),
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<()> {
-        let (mut blocks, mut bytes) = (0, 0);
+        let mut blocks = 0;
+        let mut bytes = 0;
         let mut after = None;
         loop {
             let mut page = self.index.page(after.as_ref(), PAGE_ROWS)?;

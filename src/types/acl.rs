@@ -253,7 +253,9 @@ mod tests {
     #[test]
     fn first_matching_class_decides() {
         let bits = Acl::of_mode(0o640);
-        let (ann, bob, eve) = ((1, &[10][..]), (2, &[20, 10][..]), (3, &[30][..]));
+        let ann = (1, &[10][..]);
+        let bob = (2, &[20, 10][..]);
+        let eve = (3, &[30][..]);
         assert!(bits.allows(ann, (1, 10), 6) && bits.allows(bob, (1, 10), 4));
         assert!(!bits.allows(bob, (1, 10), 2) && !bits.allows(eve, (1, 10), 4));
         // The bits for others do not apply to the owner.

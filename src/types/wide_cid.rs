@@ -56,7 +56,9 @@ impl WideCid {
 
     /// Returns the CID under which Cairn refers to the block.
     pub fn narrow(&self) -> Cid {
-        let (version, codec, hash) = (self.0.version(), self.0.codec(), self.0.hash());
+        let version = self.0.version();
+        let codec = self.0.codec();
+        let hash = self.0.hash();
         let same = hash.resize().ok().and_then(|hash| Cid::new(version, codec, hash).ok());
         same.unwrap_or_else(|| cid::v1(codec, &cid::sha256(hash.digest())))
     }

@@ -76,7 +76,8 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
     let name = |(alarm, roots): (&mut Alarm, Vec<Cid>)| {
         let named: Vec<String> = roots.iter().filter_map(|root| paths.get(root).cloned()).collect();
         if !named.is_empty() {
-            let (detail, files) = (&alarm.detail, named.join(", "));
+            let detail = &alarm.detail;
+            let files = named.join(", ");
             alarm.detail = if is_about_many(alarm) {
                 format!("{detail} (most at risk: {files})")
             } else {

@@ -54,7 +54,8 @@ impl Volume {
     pub fn read_file(&self, path: impl AsRef<Path>) -> Result<Vec<u8>, VfsError> {
         let ino = self.vfs.resolve(&names(path.as_ref())?)?;
         self.with_file(ino, OpenOptions::default(), |handle| {
-            let (mut data, mut chunk) = (Vec::new(), vec![0; CHUNK]);
+            let mut data = Vec::new();
+            let mut chunk = vec![0; CHUNK];
             loop {
                 match self.vfs.read(handle, data.len() as u64, &mut chunk)? {
                     0 => return Ok(data),

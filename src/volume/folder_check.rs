@@ -52,7 +52,8 @@ pub(crate) fn check_folder(volume: &Path) -> Result<()> {
 /// names the first one that failed.
 fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
     let of = |feature| move |error| (feature, error);
-    let (first, second) = (scratch.join("first"), scratch.join("second"));
+    let first = scratch.join("first");
+    let second = scratch.join("second");
     let dir = File::open(scratch).map_err(of("opening directories"))?;
     UnixListener::bind(scratch.join("socket")).map_err(of("Unix sockets"))?;
     let file = File::create_new(&first).map_err(of("creating files"))?;

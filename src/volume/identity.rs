@@ -187,7 +187,9 @@ impl Lock {
             .map_err(failed)?;
         // Retry, because `is_held` in another process takes the lock briefly.
         let pause = Shutdown::default();
-        let (start, mut number, mut logged) = (Instant::now(), 0, false);
+        let start = Instant::now();
+        let mut number = 0;
+        let mut logged = false;
         loop {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,

@@ -130,7 +130,8 @@ impl Stage {
         head: &Head,
         survey: &Survey,
     ) -> Result<Recovered, ReplicationError> {
-        let (new, checkpoints) = (&self.namespace, self.dir.join("checkpoints"));
+        let new = &self.namespace;
+        let checkpoints = self.dir.join("checkpoints");
         // Copy backend records before pins, whose counters depend on which replicas are trusted.
         for (id, record) in old.backend_records()? {
             new.set_backend_record(&id, Some(&record))?;
@@ -224,7 +225,8 @@ impl Stage {
 
     /// Counts the pins that exist only on this disk and that the new tree does not reference.
     fn stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
-        let (mut stranded, mut failure) = (0, None);
+        let mut stranded = 0;
+        let mut failure = None;
         // The journal has replicated these, so the new tree descends from them.
         let mut journaled = BTreeMap::new();
         for (ino, chain) in old.chains.all() {

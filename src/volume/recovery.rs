@@ -326,7 +326,8 @@ fn load(
 ) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>)> {
     let mut found = Discovered::from(dir, options, ask)?;
     found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
-    let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
+    let namespace = new_namespace(dir)?;
+    let checkpoints = dir.join("checkpoints");
     let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
     let loaded = loaded.map_err(|error| found.archived().unwrap_or(cannot_load(error)))?;
     let (backends, survey) = found.identify(&options.from, loaded.recovered.backends.clone())?;
@@ -526,7 +527,8 @@ fn discover(
     ask: Ask<'_>,
 ) -> Result<Vec<BackendSpec>> {
     let keys = KeyStore::of_volume(dir);
-    let (mut addresses, mut tried) = (vec![named.clone()], vec![named.clone()]);
+    let mut addresses = vec![named.clone()];
+    let mut tried = vec![named.clone()];
     for _ in 0..DISCOVERY_ROUNDS {
         let Some(best) = survey.heads().into_iter().next() else { break };
         let mut new = Vec::new();
@@ -577,7 +579,8 @@ impl KnownBackends {
         mut specs: Vec<BackendSpec>,
         by_marker: &dyn Fn(&BackendSpec) -> Option<bool>,
     ) -> Result<Self> {
-        let (mut moved, mut dropped) = (None, Vec::new());
+        let mut moved = None;
+        let mut dropped = Vec::new();
         let given = BackendSpec::given_id(url).map_err(usage)?;
         let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
         let by_address = || specs.iter().position(|known| known.is_same_place(named));

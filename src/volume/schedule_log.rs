@@ -306,7 +306,8 @@ mod tests {
     }
 
     fn add(record: &mut ScheduleRecord, result: RunResult, at: i64) {
-        let (started, detail) = (at.to_string(), String::new());
+        let started = at.to_string();
+        let detail = String::new();
         let run =
             ScheduleRun { started, duration_ms: 0, result, bytes: 0, written_bytes: 0, detail };
         record.add(run, minute(at), minute(at));

@@ -340,7 +340,8 @@ impl Startup<'_> {
     }
 
     fn open_namespace(&self) -> Result<Arc<Namespace>> {
-        let (meta, memory) = (self.dir.join("meta"), self.memory);
+        let meta = self.dir.join("meta");
+        let memory = self.memory;
         let engine = EmbeddedEngine::open_sized(&meta, memory.engine_cache, memory.memtable());
         let engine: Arc<dyn Engine> = Arc::new(engine.map_err(|e| metadata_failure(self.dir, &e))?);
         let namespace = Namespace::open(engine, SystemClock.now());
@@ -371,8 +372,8 @@ impl Startup<'_> {
     /// Returns the folder that has this session's pack indexes. The session that it replaces still
     /// uses its own, so it gets a copy. Otherwise a failover would have to read every pack.
     fn index_folder(&self) -> PathBuf {
-        let (mut own, mut other) =
-            (self.dir.to_owned(), self.dir.join(PACK_INDEX_DIR).join(".spare"));
+        let mut own = self.dir.to_owned();
+        let mut other = self.dir.join(PACK_INDEX_DIR).join(".spare");
         if self.options.uses_spare_indexes() {
             std::mem::swap(&mut own, &mut other);
         }
@@ -390,9 +391,10 @@ impl Startup<'_> {
         let records = || -> Result<BTreeMap<BackendId, BackendRecord>> {
             Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
         };
-        let (known, deadline) =
-            (records()?, Duration::from_secs(config.replication.call_deadline_s));
-        let (indexes, keys) = (self.index_folder(), KeyStore::of_volume(self.dir));
+        let known = records()?;
+        let deadline = Duration::from_secs(config.replication.call_deadline_s);
+        let indexes = self.index_folder();
+        let keys = KeyStore::of_volume(self.dir);
         let is_deferred = |spec: &BackendSpec| {
             self.options.node.as_ref().is_some_and(|node| {
                 // The first session begins before the node has registered with its peers.
@@ -610,7 +612,8 @@ impl Startup<'_> {
             }
             match rebuild::fast_forward(self.dir, (namespace, history), &head, survey)? {
                 Outcome::Staged(unsent) => {
-                    let (sequence, written) = (head.manifest.sequence, head.manifest.created);
+                    let sequence = head.manifest.sequence;
+                    let written = head.manifest.created;
                     (self.options.notify)(&format!(
                         "this folder was behind its backends; loaded checkpoint {sequence} of {}",
                         humantime::format_rfc3339_seconds(written.to_system())

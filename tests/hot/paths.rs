@@ -76,7 +76,8 @@ fn create(engine: Arc<dyn Engine>, dir: Option<TempDir>) -> Work {
         target: Vec::new(),
         now: NOW,
     };
-    let (file, folder) = (node(FileKind::File), node(FileKind::Directory));
+    let file = node(FileKind::File);
+    let folder = node(FileKind::Directory);
     let mut folders = 0u32;
     Box::new(move || {
         let namespace = &held.0;
@@ -175,7 +176,8 @@ fn plans() -> Work {
         fleet.add(backend(n), String::new(), settings, row, NOW);
         fleet.opened(&backend(n), facts, NOW);
     }
-    let (places, policy) = (fleet.places(), "min=2,target=3,max=5".parse::<Policy>().unwrap());
+    let places = fleet.places();
+    let policy = "min=2,target=3,max=5".parse::<Policy>().unwrap();
     let contents: Vec<_> = (0..5000).map(content).collect();
     Box::new(move || {
         let moment = Moment { places: &places, now: NOW, proof_age: Duration::from_hours(24) };

@@ -17,10 +17,11 @@ impl World {
     pub fn administer(&mut self) {
         let Some(random) = &mut self.administrator else { return };
         let what = random.u8(0..100);
-        let (place, other) =
-            (random.usize(1..self.places.len()), random.usize(1..self.places.len()));
+        let place = random.usize(1..self.places.len());
+        let other = random.usize(1..self.places.len());
         let on = random.bool();
-        let (id, to) = (self.places[place].id.clone(), self.places[other].id.clone());
+        let id = self.places[place].id.clone();
+        let to = self.places[other].id.clone();
         let now = self.clock.now();
         match what {
             0..8 => {

@@ -19,7 +19,8 @@ impl World {
                 continue;
             }
             let confirmed = self.confirmed(0, &root);
-            let (places, policy) = (self.machine.places(), self.machine.policy_of(&record));
+            let places = self.machine.places();
+            let policy = self.machine.policy_of(&record);
             let content = Content { root: &root, record: &record, policy: &policy };
             if content.may_evict(Some(&confirmed), &self.machine.moment(&places)) {
                 let proofs = record

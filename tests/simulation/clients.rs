@@ -155,7 +155,8 @@ impl World {
     pub fn acknowledge(&mut self) {
         let places = self.machine.places();
         let mut acked = Vec::new();
-        let (age, now) = (self.machine.options().dedup_proof, self.clock.now());
+        let age = self.machine.options().dedup_proof;
+        let now = self.clock.now();
         for (root, known) in self.contents.iter().filter(|(_, known)| known.acked.is_none()) {
             let Some(record) = self.content(root) else { continue };
             let mut record = (*record).clone();
@@ -207,7 +208,8 @@ impl World {
     /// Checks that a pin has the good replicas that the documentation guarantees for its durability
     /// level, minus those lost to faults.
     fn check_promise(&self, root: &Cid, known: &TrackedContent, possible: usize) {
-        let (policy, here) = (known.policy, usize::from(!self.cache));
+        let policy = known.policy;
+        let here = usize::from(!self.cache);
         let promised = match policy.level {
             Level::LocalDurability => here,
             // One replica besides the local disk, capped at the policy's target.

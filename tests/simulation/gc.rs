@@ -50,7 +50,9 @@ impl World {
     fn mark(&self, id: &BackendId) -> (Marks, Marks, Vec<Cid>) {
         let in_hand: BTreeSet<Cid> =
             self.machine.lanes().lock().all_in_hand().into_iter().collect();
-        let (mut marks, mut spared, mut given_up) = (Marks::new(), Marks::new(), Vec::new());
+        let mut marks = Marks::new();
+        let mut spared = Marks::new();
+        let mut given_up = Vec::new();
         marks.extend(in_hand.iter().flat_map(blocks));
         self.namespace
             .each_content(&mut |root, record| {
@@ -116,7 +118,8 @@ impl World {
     fn sweep(&mut self, place: usize, id: &BackendId, mut marks: Marks) {
         let Some(listed) = self.list(place) else { return };
         let now_s = self.clock.now().seconds;
-        let (mut due, mut keep) = (BTreeSet::new(), BTreeMap::new());
+        let mut due = BTreeSet::new();
+        let mut keep = BTreeMap::new();
         for block in listed.into_iter().filter(|block| !marks.contains(block)) {
             // A timestamp in the future means that the clock was set back.
             let since = self.places[place].condemned.get(&block).copied();

@@ -253,7 +253,8 @@ impl World {
                         && !held.contains(places.domain(number, policy.distinct))
                 })
             });
-            let (lacks, all) = (have.len() < rule.copies.into(), held.len() >= policy.max.into());
+            let lacks = have.len() < rule.copies.into();
+            let all = held.len() >= policy.max.into();
             if let Some(free) = free.filter(|_| lacks && !all) {
                 let has = have.len();
                 self.fail(&format!(

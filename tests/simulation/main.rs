@@ -54,7 +54,9 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
     let count = if std::env::var_os("CAIRN_LONG").is_some() { count } else { count / 5 };
     let first = number("CAIRN_SEED", 1);
     let seeds = number("CAIRN_SEEDS", count);
-    let (next, ended, hours) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
+    let next = AtomicU64::new(first);
+    let ended = AtomicU64::new(0);
+    let hours = AtomicU64::new(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -74,7 +76,8 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
         }
     });
     // Write directly to stderr, because the harness shows captured output only for failed tests.
-    let (ended, hours) = (ended.into_inner(), hours.into_inner());
+    let ended = ended.into_inner();
+    let hours = hours.into_inner();
     let said = format!("{ended} of {seeds} seeds from {first}: {hours} simulated hours\n");
     std::io::stderr().write_all(said.as_bytes()).unwrap();
     assert!(seeds > 0 && ended == seeds, "{said}");

@@ -30,7 +30,8 @@ struct Policies {
 }
 
 static POLICIES: LazyLock<Policies> = LazyLock::new(|| {
-    let (mut kept, mut policies) = (Vec::new(), BTreeMap::new());
+    let mut kept = Vec::new();
+    let mut policies = BTreeMap::new();
     for (kind, rest) in (0..).zip(KINDS) {
         for (min, target, max) in (0..125).map(|n| (n / 25 + 1, n / 5 % 5 + 1, n % 5 + 1)) {
             let text = format!("min={min},target={target},max={max},{rest}");

@@ -47,7 +47,8 @@ impl World {
     }
 
     fn tell(&mut self, place: usize, kind: ErrorKind) -> Outcome {
-        let (id, now) = (self.places[place].id.clone(), self.clock.now());
+        let id = self.places[place].id.clone();
+        let now = self.clock.now();
         self.fleet.write().failed(&id, &error(kind), now);
         Outcome::Failed(format!("{kind:?}"))
     }
@@ -89,7 +90,8 @@ impl World {
         }
         let now = self.now;
         self.places[place].stored.insert(root, now);
-        let (id, now) = (self.places[place].id.clone(), self.clock.now());
+        let id = self.places[place].id.clone();
+        let now = self.clock.now();
         self.fleet.write().reached(&id, now);
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     }
@@ -126,7 +128,8 @@ impl World {
         let refused = self.places[place].up && self.random.u8(0..100) < self.places[place].refuses;
         if refused || !self.places[place].up {
             self.tell(place, if refused { ErrorKind::Timeout } else { ErrorKind::Unavailable });
-            let (id, now) = (self.places[place].id.clone(), self.clock.now());
+            let id = self.places[place].id.clone();
+            let now = self.clock.now();
             self.fleet.write().unread(&id, now);
             return None;
         }

@@ -499,7 +499,8 @@ fn open(
         ..MachineOptions::default()
     };
     let clock = Arc::clone(clock) as Arc<dyn Clock>;
-    let (book, names) = (policies::book(), Arc::clone(&namespace));
+    let book = policies::book();
+    let names = Arc::clone(&namespace);
     let machine = Machine::new(names, Arc::clone(&fleet), clock, options, book);
     for place in places {
         machine.lanes().lock().limit(&place.id, &settings(place), now);

@@ -13,7 +13,8 @@ fn sql_works_from_cli_and_http() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
-    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    let admin = token(&volume, "ann", "admin");
+    let operator = token(&volume, "bob", "operator");
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 3000]).unwrap();
     volume.cairn(&["sync"]).ok();

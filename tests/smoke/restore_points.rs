@@ -169,7 +169,8 @@ fn versions_lists_each_state_once_and_times_select_them() {
     // A point may fall between the truncation and the write.
     versions.as_array_mut().unwrap().retain(|version| version["size"] != 0);
     assert_eq!(column(&versions, "/kind"), ["file", "file", "deleted"]);
-    let (names, times) = (column(&versions, "/at/name"), column(&versions, "/at/time"));
+    let names = column(&versions, "/at/name");
+    let times = column(&versions, "/at/time");
     for (time, text) in times.iter().zip(["1", "22"]) {
         volume.cairn(&["restore", "file", "--at", time, "--to", text]).ok();
         assert_eq!(read(&mount, text), text);
@@ -212,7 +213,8 @@ fn recovery_goes_back_in_time_without_writing_to_the_backend() {
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
 
-    let (url, stored) = (world.backend_url("b"), snapshot(&world.path("b")));
+    let url = world.backend_url("b");
+    let stored = snapshot(&world.path("b"));
     let too_early = Volume { world: &world, dir: world.path("too-early") };
     too_early
         .cairn(&["recover", "--from", &url, "--at", "2001-01-01"])

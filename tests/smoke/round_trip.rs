@@ -12,7 +12,8 @@ fn exports_round_trip_with_and_without_metadata() {
     world.make_sample_tree(&world.path("tree"));
     let mount = world.mount_new_volume(&[]);
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
-    let (plain, full) = (world.text("plain.car"), world.text("full.car"));
+    let plain = world.text("plain.car");
+    let full = world.text("full.car");
     world.cairn_ok(&["export", &mount.text("copy"), "-o", &plain, "--car-version", "1"]);
     world.cairn_ok(&["export", &mount.text("copy"), "-o", &full, "--metadata"]);
     assert!(world.cairn_ok(&["car", "verify", &plain, "--json"]).contains("\"version\":1"));

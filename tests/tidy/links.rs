@@ -43,7 +43,8 @@ fn has_heading(page: &[u8], anchor: &str) -> bool {
 
 /// Reports links to missing files or headings, and pages of the manual that nothing links to.
 pub(super) fn broken_links(tree: &Tree) -> Vec<String> {
-    let (mut found, mut linked) = (Vec::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let mut linked = BTreeSet::new();
     for (page, text) in pages(tree) {
         for (target, anchor) in links(page, text) {
             match tree.get(&target) {

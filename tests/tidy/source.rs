@@ -91,7 +91,8 @@ fn without_tests(code: &str) -> String {
     while let Some(found) = out[from..].find("#[cfg(test)]") {
         let start = from + found;
         let mut end = start + "#[cfg(test)]".len();
-        let (mut depth, mut parens) = (0usize, 0usize);
+        let mut depth = 0usize;
+        let mut parens = 0usize;
         for (offset, c) in out[end..].char_indices() {
             match c {
                 '{' => depth += 1,

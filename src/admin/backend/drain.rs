@@ -57,8 +57,10 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
         blocked_reason: String::new(),
         blocked_paths: Vec::new(),
     };
-    let (mut destinations, mut blocked) = (BTreeMap::new(), Vec::new());
-    let (mut after, total) = (None, Some(replica_count(volume, id)));
+    let mut destinations = BTreeMap::new();
+    let mut blocked = Vec::new();
+    let mut after = None;
+    let total = Some(replica_count(volume, id));
     loop {
         let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
@@ -176,7 +178,8 @@ fn wait_until_empty(
     progress: Progress<'_>,
 ) -> Result<()> {
     let total = replica_count(volume, id);
-    let (mut last, mut progressed_at) = (total, Instant::now());
+    let mut last = total;
+    let mut progressed_at = Instant::now();
     loop {
         volume.replicator.flush_batches();
         let left = replica_count(volume, id);

@@ -59,7 +59,8 @@ pub(super) fn await_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
 
 /// Refuses to move the copies of an encrypted backend to a URL that does not mention encryption.
 pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> Result<()> {
-    let (specs, new) = (volume.registry.specs(), BackendSpec::parse(url, &[]).map_err(usage)?);
+    let specs = volume.registry.specs();
+    let new = BackendSpec::parse(url, &[]).map_err(usage)?;
     let is_encrypted = |spec: &BackendSpec| spec.id == *old && spec.is_encrypted();
     let is_known = specs.iter().any(|spec| spec.is_same_backend(&new) && spec.is_encrypted());
     if !specs.iter().any(is_encrypted) || new.mentions_encryption() || is_known {
@@ -105,8 +106,8 @@ impl Operation for SyncKeys {
         }
         let mut report = Vec::new();
         for spec in volume.registry.specs().into_iter().filter(BackendSpec::is_encrypted) {
-            let (id, state) =
-                (&spec.id, StateFile::new(KeyStore::of_volume(&volume.dir), &spec.url));
+            let id = &spec.id;
+            let state = StateFile::new(KeyStore::of_volume(&volume.dir), &spec.url);
             let mut done = 0;
             let mut on_step = || {
                 done += 1;
@@ -129,7 +130,8 @@ impl Operation for SyncKeys {
                 result = pass(&volume.collector, (id, &state), &mut on_step);
             }
             RecoveryCheck::new(volume).run(id);
-            let ((encryption, has_keys), error) = (state.progress(), result.err());
+            let (encryption, has_keys) = state.progress();
+            let error = result.err();
             // The cause of an outage says more than the failure that it leads to.
             let status = volume.registry.statuses().into_iter().find(|one| one.id == *id);
             let outage = status

@@ -28,7 +28,9 @@ pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
 }
 
 fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {
-    let (price, budget, id) = (spec.settings().price, spec.scrub_budget(), &spec.id);
+    let price = spec.settings().price;
+    let budget = spec.scrub_budget();
+    let id = &spec.id;
     let (bytes, basis) = if volume_bytes < EXAMPLE_BYTES / 100 {
         (EXAMPLE_BYTES, "for example")
     } else {

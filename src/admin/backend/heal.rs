@@ -93,7 +93,8 @@ impl Scope {
                 }
             }
             Self::Below(top, _, backend) => {
-                let (mut seen, mut page) = (HashSet::new(), Vec::with_capacity(PAGE));
+                let mut seen = HashSet::new();
+                let mut page = Vec::with_capacity(PAGE);
                 each_file(volume, *top, &mut |_, root| {
                     if seen.len() < MAX_DEDUPLICATED && !seen.insert(root) {
                         return Ok(ControlFlow::Continue(()));
@@ -239,10 +240,12 @@ fn wait_until_healed(
     interruption: &Interruption,
     progress: Progress<'_>,
 ) -> Result<Ailing> {
-    let (mut last, mut progressed_at) = ((Ailing::default(), 0), Instant::now());
+    let mut last = (Ailing::default(), 0);
+    let mut progressed_at = Instant::now();
     loop {
         volume.replicator.flush_batches();
-        let (start, mut now) = (Instant::now(), Ailing::default());
+        let start = Instant::now();
+        let mut now = Ailing::default();
         scope
             .each(volume, &mut |roots| volume.replicator.survey(roots, &mut now).map_err(failed))?;
         progress(ProgressReport {
@@ -288,7 +291,8 @@ impl Operation for RecoverBackend {
             "recovered manually; verifying its copies",
         );
         let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
-        let (total, mut progressed_at) = (verification.waiting, Instant::now());
+        let total = verification.waiting;
+        let mut progressed_at = Instant::now();
         let interruption = Interruption::of_client(volume, client);
         while self.wait && verification.waiting > 0 {
             interruption.stop("the wait")?;
@@ -298,7 +302,8 @@ impl Operation for RecoverBackend {
                 total: Some(total),
             });
             let down = backend_state(volume, &id) == Some(BackendState::Down);
-            let (start, before) = (Instant::now(), verification);
+            let start = Instant::now();
+            let before = verification;
             if down
                 || progressed_at.elapsed() >= VERIFY_STALL_TIMEOUT
                 || volume.shutdown.wait(POLL_INTERVAL)
@@ -336,7 +341,8 @@ impl Operation for RecoverBackend {
 
 impl Operation for SetReadOnly {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState> {
-        let (id, off) = (known_backend(volume, &self.id)?, self.off);
+        let id = known_backend(volume, &self.id)?;
+        let off = self.off;
         volume.replicator.set_read_only(&id, !off).map_err(failed)?;
         let detail = if off { "writable again" } else { "set manually" };
         let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };

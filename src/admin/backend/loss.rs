@@ -42,7 +42,8 @@ impl Operation for SimulateLoss {
         let locations = machine.places();
         let mut loss = Loss::new(&gone, &machine.moment(&locations));
         let mut files = FileCounts::default();
-        let (mut after, total) = (None, volume.namespace.stats().pins);
+        let mut after = None;
+        let total = volume.namespace.stats().pins;
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
@@ -87,7 +88,8 @@ pub(super) fn paths(
 ) -> Result<(Vec<(Harm, String)>, bool)> {
     let Some(worst) = wanted.values().min().copied() else { return Ok((Vec::new(), true)) };
     let enough = wanted.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
-    let (mut found, mut searched): (Vec<(Harm, Ino)>, u64) = (Vec::new(), 0);
+    let mut found: Vec<(Harm, Ino)> = Vec::new();
+    let mut searched: u64 = 0;
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
         if let Some(harm) = wanted.get(&root)

@@ -416,7 +416,8 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
 
 impl Operation for RemoveBackend {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RemovedBackend> {
-        let (id, force) = (known_backend(volume, &self.id)?, self.force);
+        let id = known_backend(volume, &self.id)?;
+        let force = self.force;
         if volume.replicator.machine().is_moving(&id) {
             return Err(busy(format!(
                 "copies are being moved from or to `{id}` (see `cairn status`); wait for the \
@@ -439,7 +440,9 @@ impl Operation for RemoveBackend {
             Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
             _ => false,
         };
-        let (mut after, mut last_copies, mut lost) = (None, 0u64, HashMap::new());
+        let mut after = None;
+        let mut last_copies = 0u64;
+        let mut lost = HashMap::new();
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
@@ -497,7 +500,8 @@ impl Operation for RemoveBackend {
 
 impl Operation for ImportBackend {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<AdoptionReport> {
-        let (id, dry_run) = (known_backend(volume, &self.id)?, self.dry_run);
+        let id = known_backend(volume, &self.id)?;
+        let dry_run = self.dry_run;
         let folder = self.folder.map(|bytes| PathBuf::from(OsStr::from_bytes(&bytes)));
         let archives = folder.as_deref().map(|folder| {
             let mut read = |blocks| {

@@ -250,7 +250,9 @@ fn wait_until_moved(
 ) -> Result<MigrationReport> {
     // A daemon has a migration thread. An offline command must run the steps itself.
     let offline_worker = (!volume.is_served()).then(|| MigrationWorker::new(volume));
-    let (mut last, mut progressed_at, mut most) = (None, Instant::now(), 0);
+    let mut last = None;
+    let mut progressed_at = Instant::now();
+    let mut most = 0;
     let mut known = (job.clone(), MoveReport::default());
     loop {
         volume.replicator.flush_batches();
@@ -265,7 +267,8 @@ fn wait_until_moved(
         };
         let bytes = volume.replicator.progress().bytes_sent;
         most = most.max(report.contents);
-        let (done, pace) = (record.contents, pace_suffix(volume.replicator.pace()));
+        let done = record.contents;
+        let pace = pace_suffix(volume.replicator.pace());
         let total = if record.kind == MoveKind::Replace { done + report.contents } else { most };
         let what =
             format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));

@@ -112,7 +112,8 @@ pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
 }
 
 fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport> {
-    let (bridge, location) = (Bridge::start(1).map_err(failed)?, backend.location());
+    let bridge = Bridge::start(1).map_err(failed)?;
+    let location = backend.location();
     let deadline = spec.open_deadline(STEP_DEADLINE, true);
     let mut steps = Steps { bridge, deadline, location, rows: Vec::new() };
     if backend.capabilities().read_only {
@@ -161,7 +162,8 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
 
 /// Recovery and fencing find names by listing a tree of them, and must see a new one at once.
 fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<()> {
-    let (name, second) = (format!("tests/cairn/{}", uuid::Uuid::new_v4()), new_block(64).cid);
+    let name = format!("tests/cairn/{}", uuid::Uuid::new_v4());
+    let second = new_block(64).cid;
     let value = async |prefix| {
         let names = backend.names(prefix).await?;
         Ok(names.into_iter().find(|(listed, _)| *listed == name).map(|(_, value)| value))
@@ -206,7 +208,8 @@ fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
 
 /// An acknowledgement creates a segment, and is fenced by a segment that exists.
 fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<()> {
-    let (name, data) = (format!("test-{}", uuid::Uuid::new_v4()), new_block(100).data);
+    let name = format!("test-{}", uuid::Uuid::new_v4());
+    let data = new_block(100).data;
     let write = async {
         journal.create_segment(&name, data.clone()).await?;
         let listed = journal.list_segments().await?.into_iter().find(|(listed, _)| *listed == name);

@@ -135,7 +135,8 @@ fn scan(
             file.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))?;
         // A duplicate shares the file offset, which shows how much of a regular file has been read.
         let mut duplicate = file.try_clone().map_err(failed)?;
-        let (size, mut input) = (size_of(path), Interruptible { file, allowance });
+        let size = size_of(path);
+        let mut input = Interruptible { file, allowance };
         let added =
             scanner.add(&mut input, size.map(|_| Rereadable::Path(path.clone())), &mut |blocks| {
                 progress(match total.and_then(|_| duplicate.stream_position().ok()) {

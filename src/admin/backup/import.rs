@@ -85,7 +85,8 @@ impl Builder<'_, '_> {
     ) -> Result<Ino, BackupError> {
         let fail =
             |error: VfsError| BackupError::Failed(format!("{}: {error}", printable_path(path)));
-        let (volume, (parent, name)) = (self.volume, place);
+        let volume = self.volume;
+        let (parent, name) = place;
         if let Some(known) = entry.link.and_then(|link| self.links.get(&link)) {
             return overriding_flags(|| volume.vfs.link(*known, parent, name))
                 .map(|_| *known)
@@ -145,7 +146,8 @@ impl Builder<'_, '_> {
     }
 
     fn finish_directory(&mut self, ino: Ino, entry: &Entry, path: &[u8]) -> Result<(), VfsError> {
-        let (namespace, now) = (&self.volume.namespace, self.volume.clock.now());
+        let namespace = &self.volume.namespace;
+        let now = self.volume.clock.now();
         for (name, value) in &entry.xattrs {
             let value = BASE64.decode(value.as_bytes()).unwrap_or_default();
             namespace.set_xattr(ino, &unescape_name(name), &value, (false, false), now)?;
@@ -162,7 +164,8 @@ impl Builder<'_, '_> {
         (top_parent, top_name): (Ino, &Name),
         progress: Progress<'_>,
     ) -> Result<(), BackupError> {
-        let (mut parent, mut ancestors) = (top_parent, Vec::new());
+        let mut parent = top_parent;
+        let mut ancestors = Vec::new();
         while let Some(visit) = walk.step(self.browser)? {
             progress("bytes restored", self.loaded_bytes, None)?;
             match visit {

@@ -39,7 +39,8 @@ impl Interruption {
 
     /// Returns why the work should stop, if so. Cheap enough to call for every block and entry.
     pub fn cause(&self) -> io::Result<Option<&'static str>> {
-        let (mut next_probe, now) = (self.next_probe.lock(), Instant::now());
+        let mut next_probe = self.next_probe.lock();
+        let now = Instant::now();
         if now < *next_probe {
             return Ok(None);
         }

@@ -112,7 +112,8 @@ impl Operation for VerifyBackups {
 
 impl Operation for DrillBackup {
     fn run(self, context: Context<'_>) -> Result<Restored> {
-        let (mut job, scratch) = (Job::of(context), std::env::temp_dir());
+        let mut job = Job::of(context);
+        let scratch = std::env::temp_dir();
         let target = job.open_named(&self.target)?;
         let manifest = target.select(self.at.as_deref())?;
         job.refuse_in_mount(&scratch)?;

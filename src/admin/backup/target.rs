@@ -156,7 +156,8 @@ impl<'j> Job<'j> {
         name: &str,
         work: impl FnOnce(backup::Progress<'_>) -> Result<T, BackupError>,
     ) -> Result<T> {
-        let (interruption, mut steps) = (Interruption::of_client(self.volume, self.client), 0u64);
+        let interruption = Interruption::of_client(self.volume, self.client);
+        let mut steps = 0u64;
         Ok(work(&mut |what, done, total| {
             if let Some(cause) = interruption.cause()? {
                 return Err(BackupError::Failed(format!(

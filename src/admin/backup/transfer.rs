@@ -132,8 +132,10 @@ impl Operation for ExportBackend {
         let out = client_output(client, fd)?;
         let id = if id == "local" { BackendId::local() } else { known_backend(volume, &id)? };
         let _hold = volume.store.hold();
-        let (mut subdirectories, mut entries) = (Vec::new(), Vec::new());
-        let (mut after, mut contents) = (None, 0u64);
+        let mut subdirectories = Vec::new();
+        let mut entries = Vec::new();
+        let mut after = None;
+        let mut contents = 0u64;
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
@@ -184,10 +186,8 @@ impl Operation for ExportPieces {
         let (ino, path) = resolve(volume, &self.path)?;
         let (cut, root) = cut_of(volume, ino, &path)?;
         let _hold = cut.into_hold();
-        let (dir, interruption) = (
-            client_path(client, self.fd),
-            Interruption::new(volume, Some(client_path(client, self.fd))),
-        );
+        let dir = client_path(client, self.fd);
+        let interruption = Interruption::new(volume, Some(client_path(client, self.fd)));
         let mut load = |id: &Cid| {
             interruption.check()?;
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))

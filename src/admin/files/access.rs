@@ -44,8 +44,8 @@ pub(crate) fn find_as(
     wanted: u32,
     what: &str,
 ) -> Result<Ino> {
-    let (namespace, fail) =
-        (&volume.namespace, |error: MetadataError| vfs_failure(error.into(), what));
+    let namespace = &volume.namespace;
+    let fail = |error: MetadataError| vfs_failure(error.into(), what);
     names.iter().try_fold(top, |at, name| {
         let record = namespace.inode(at).map_err(fail)?;
         if record.kind == FileKind::Directory

@@ -134,7 +134,8 @@ impl Editor<'_> {
     }
 
     fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<()> {
-        let (mut open, mut next) = (Vec::new(), Some(top));
+        let mut open = Vec::new();
+        let mut next = Some(top);
         loop {
             if self.volume.shutdown.is_triggered() {
                 return Err(busy("the volume is being unmounted"));

@@ -28,7 +28,8 @@ impl Operation for ListFiles {
 /// Returns a page of a directory or, if `name` is given, of the entries below it whose names
 /// contain `name`.
 fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
-    let (path, after) = (request.path.as_slice(), request.after.as_deref());
+    let path = request.path.as_slice();
+    let after = request.after.as_deref();
     let (ino, label) = resolve(volume, path)?;
     let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
     if kind != FileKind::Directory {
@@ -117,7 +118,8 @@ fn search(
 }
 
 fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>> {
-    let (mut entries, mut contents) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut contents = Vec::new();
     for (path, ino) in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         let inode = match volume.vfs.attributes(ino) {

@@ -121,7 +121,9 @@ pub(super) fn sorted_page(
     let after = after.map(|cursor| SortKey::from_cursor(order, cursor).ok_or_else(cursor_error));
     let after = after.transpose()?;
     let mut first = BinaryHeap::with_capacity(limit + 1);
-    let (mut cookie, mut total, mut has_more) = (0, 0, false);
+    let mut cookie = 0;
+    let mut total = 0;
+    let mut has_more = false;
     loop {
         if volume.shutdown.is_triggered() {
             return Err(busy("the volume is being unmounted"));

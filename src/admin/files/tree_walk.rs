@@ -112,7 +112,8 @@ mod tests {
 
     fn make(tree: &Namespace, parent: Ino, name: &str, kind: FileKind) -> Ino {
         let now = Timestamp::default();
-        let (target, umask) = (Vec::new(), None);
+        let target = Vec::new();
+        let umask = None;
         let node = NewNode { kind, mode: 0o755, uid: 0, gid: 0, umask, rdev: 0, target, now };
         tree.create(parent, &Name::new(name).unwrap(), &node).unwrap().ino
     }
@@ -129,7 +130,8 @@ mod tests {
     fn walk_resumes_after_visited_entries_are_removed() {
         let tree =
             Namespace::open(Arc::new(MemoryEngine::default()), Timestamp::default()).unwrap();
-        let (file, directory) = (FileKind::File, FileKind::Directory);
+        let file = FileKind::File;
+        let directory = FileKind::Directory;
         let outer = make(&tree, Ino::ROOT, "a", directory);
         for n in 0..150 {
             make(&tree, outer, &format!("f{n}"), file);

@@ -71,7 +71,8 @@ impl FileUpload {
             )));
         }
         may_replace(owner, before.as_ref().map(|(_, row)| row), &entry.what)?;
-        let (parent, what) = (entry.parent, &entry.what);
+        let parent = entry.parent;
+        let what = &entry.what;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
         spool.record(parent, &hidden).map_err(failed)?;
@@ -112,7 +113,9 @@ impl FileUpload {
     /// Closes the file, which waits for the replicas that its policy requires, and renames it into
     /// place. Returns `true` if it replaced no file.
     fn close_and_rename(&mut self) -> Result<bool> {
-        let (vfs, handle, entry) = (Arc::clone(&self.volume.vfs), self.handle()?, &self.entry);
+        let vfs = Arc::clone(&self.volume.vfs);
+        let handle = self.handle()?;
+        let entry = &self.entry;
         vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.what))?;
         self.handle = None;
         vfs.release(handle).map_err(|e| vfs_failure(e, &entry.what))?;
@@ -123,7 +126,8 @@ impl FileUpload {
         may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
         let is_new = existing.is_none();
         if is_new {
-            let (from, to) = ((entry.parent, &self.hidden), (entry.parent, &entry.name));
+            let from = (entry.parent, &self.hidden);
+            let to = (entry.parent, &entry.name);
             // An append-only directory accepts a new file.
             if let Err(error) = overriding_flags(|| vfs.rename(from, to, RenameMode::NoReplace)) {
                 // A process may have created the name through the mount first.

@@ -83,7 +83,8 @@ pub(super) struct Meter {
 impl Meter {
     /// Sizes the selection. This also validates every selector before any work starts.
     pub fn start(volume: &Volume, of: &[What], what: String) -> Result<Self> {
-        let (mut total_pins, mut total_bytes) = (0, 0u64);
+        let mut total_pins = 0;
+        let mut total_bytes = 0u64;
         each_pin(volume, of, &mut |_, _, record| {
             total_pins += 1;
             total_bytes = total_bytes.saturating_add(record.size);
@@ -109,7 +110,8 @@ impl Meter {
         let millis = self.started.elapsed().as_millis().max(1);
         let rate = u64::try_from(u128::from(self.bytes) * 1000 / millis).unwrap_or(u64::MAX);
         let pace = (total - self.bytes).checked_div(rate).map(|s| (rate, Duration::from_secs(s)));
-        let (done, all) = (ByteSize(self.bytes), ByteSize(total));
+        let done = ByteSize(self.bytes);
+        let all = ByteSize(total);
         ProgressReport {
             what: format!("{}, {done} of {all}{}", self.what, pace_suffix(pace)),
             done: self.pins,

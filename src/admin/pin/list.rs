@@ -122,11 +122,13 @@ fn list_below(
     after: Option<&str>,
 ) -> Result<PinListing> {
     let (ino, _) = resolve(volume, path)?;
-    let (namespace, replicator) = (&volume.namespace, &volume.replicator);
+    let namespace = &volume.namespace;
+    let replicator = &volume.replicator;
     let mut pins = Vec::new();
     let is_directory = namespace.inode(ino).map_err(failed)?.kind == FileKind::Directory;
     if !is_directory {
-        let (locations, content) = (replicator.machine().places(), content_of(volume, ino)?);
+        let locations = replicator.machine().places();
+        let content = content_of(volume, ino)?;
         let moment = replicator.machine().moment(&locations);
         if let Some((root, record)) = content.filter(|(_, record)| query.may_match(record, &moment))
         {
@@ -148,10 +150,13 @@ fn list_below(
     };
     let locations = volume.registry.fleet().read().places();
     let moment = replicator.machine().moment(&locations);
-    let (mut examined, limit) = (0, query.limit.max(1));
+    let mut examined = 0;
+    let limit = query.limit.max(1);
     let next = loop {
         // Collect the candidates and plan them in one batch.
-        let (mut paths, mut found, mut ended) = (Vec::new(), Vec::new(), false);
+        let mut paths = Vec::new();
+        let mut found = Vec::new();
+        let mut ended = false;
         while found.len() < PLAN_BATCH.min(limit - pins.len()) && examined < MAX_EXAMINED {
             let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {
                 ended = true;

@@ -50,7 +50,9 @@ fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -
     let (ino, _) = resolve(volume, path)?;
     let now = volume.clock.now();
     let mut walk = TreeWalk::below(ino, Vec::new());
-    let (mut rows, mut last, mut seen) = (Vec::<PinMapRow>::new(), None, 0u64);
+    let mut rows = Vec::<PinMapRow>::new();
+    let mut last = None;
+    let mut seen = 0u64;
     while let Some((at, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
         seen += 1;
         if seen.is_multiple_of(PROGRESS_EVERY) {

@@ -124,7 +124,8 @@ fn retry(
     let mut contents = 0u64;
     if of.is_empty() {
         let total = Some(volume.namespace.stats().queued);
-        let (machine, mut after) = (volume.replicator.machine(), None);
+        let machine = volume.replicator.machine();
+        let mut after = None;
         loop {
             let (count, last) = machine.retry_page(after.as_ref(), PAGE).map_err(failed)?;
             contents += count;
@@ -156,7 +157,8 @@ fn cancel(
     of: &[What],
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PinsCancelled> {
-    let (mut contents, mut cancelled) = (0u64, 0u64);
+    let mut contents = 0u64;
+    let mut cancelled = 0u64;
     each_pin(volume, of, &mut |_, root, _| {
         contents += 1;
         if volume.replicator.machine().cancel(&root).map_err(failed)? {

@@ -81,7 +81,8 @@ fn replicate(
     let meter = Meter::start(volume, of, "files replicated".into())?;
     let mut work =
         Replication { volume, client, wait, meter, complete: 0, short: Failures::default() };
-    let (mut contents, mut page) = (0u64, Vec::new());
+    let mut contents = 0u64;
+    let mut page = Vec::new();
     let files = each_pin(volume, of, &mut |label, root, record| {
         contents += 1;
         page.push(Requested { label: label.to_owned(), root, size: record.size });

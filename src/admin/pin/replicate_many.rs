@@ -51,7 +51,8 @@ impl Operation for ReplicateToBackends {
             replicate(None)?;
         }
         // A backend that cannot take a replica does not keep the others from getting theirs.
-        let (mut backends, mut failures) = (Vec::new(), Vec::new());
+        let mut backends = Vec::new();
+        let mut failures = Vec::new();
         for id in &ids {
             let there_before = if id == LOCAL {
                 Ok(contents)

@@ -65,7 +65,8 @@ impl Placement<'_> {
         (root, record): (Cid, &ContentRecord),
         progress: Progress<'_>,
     ) -> Result<()> {
-        let (volume, id) = (self.volume, self.id);
+        let volume = self.volume;
+        let id = self.id;
         // Retry while the pin is in flight or the backend's queue is full; earlier requests run
         // first, and may create the replica.
         loop {

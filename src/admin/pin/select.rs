@@ -69,7 +69,8 @@ pub(super) fn each_pin(
         }
     }
     let paths = volume.paths.paths(by_cid).map_err(failed)?;
-    let (mut seen, mut files) = (HashSet::new(), 0);
+    let mut seen = HashSet::new();
+    let mut files = 0;
     each_content(volume, of, &mut |label, root, record| {
         let is_path = label.starts_with('/');
         let is_new = !seen.contains(&root);

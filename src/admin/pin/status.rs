@@ -73,7 +73,8 @@ fn directory_totals(
     directory: &What,
     progress: Progress<'_>,
 ) -> Result<DirectoryTotals> {
-    let (mut totals, mut backends) = (DirectoryTotals::default(), BTreeMap::new());
+    let mut totals = DirectoryTotals::default();
+    let mut backends = BTreeMap::new();
     each_content(volume, std::slice::from_ref(directory), &mut |path, _, record| {
         totals.files += 1;
         totals.bytes = totals.bytes.saturating_add(record.size);

@@ -36,7 +36,8 @@ impl Operation for Unpin {
 /// validated before anything changes.
 fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned> {
     let &Unpin { ref of, files, dry_run } = request;
-    let (mut roots, mut tops) = (Vec::<Cid>::new(), HashSet::new());
+    let mut roots = Vec::<Cid>::new();
+    let mut tops = HashSet::new();
     for selector in of {
         match selector {
             What::Cid(text) => roots.push(find_pin(volume, text)?.0),
@@ -129,7 +130,8 @@ fn files_of(
     }
     // Commit first: a file with pending writes may no longer have its recorded CID.
     volume.vfs.commit_all().map_err(failed)?;
-    let (mut count, mut searched) = (0, 0u64);
+    let mut count = 0;
+    let mut searched = 0u64;
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
         if searched.is_multiple_of(4096) {
@@ -183,7 +185,9 @@ fn unpin_path(
     dry_run: bool,
     progress: Progress<'_>,
 ) -> Result<UnpinnedPath> {
-    let (mut contents, mut shared, mut copies) = (0u64, 0u64, 0u64);
+    let mut contents = 0u64;
+    let mut shared = 0u64;
+    let mut copies = 0u64;
     let mut count = |record: &ContentRecord| {
         contents += 1;
         shared += u64::from(record.refs > 1);

@@ -57,7 +57,8 @@ impl UnpinEffect {
         let moment = machine.moment(&locations);
         let base = volume.policy.read().overridden_by(&volume.policy_override).map_err(failed)?;
         let change = RuleChange { volume, tops, rule, base };
-        let (mut effect, mut shared) = (Self::default(), HashMap::<Cid, SharedPin>::new());
+        let mut effect = Self::default();
+        let mut shared = HashMap::<Cid, SharedPin>::new();
         for top in tops {
             each_file(volume, *top, &mut |ino, root| {
                 let (policy, outermost) = change.policy_of(ino)?;
@@ -77,7 +78,8 @@ impl UnpinEffect {
                     effect.add((&root, &record), &policy, 1, &moment);
                 }
                 if effect.files.is_multiple_of(PROGRESS_EVERY) {
-                    let (what, done) = ("files checked".into(), effect.files);
+                    let what = "files checked".into();
+                    let done = effect.files;
                     progress(ProgressReport { what, done, total: None });
                 }
                 Ok(ControlFlow::Continue(()))
@@ -138,7 +140,9 @@ struct RuleChange<'c> {
 impl RuleChange<'_> {
     /// Returns a file's policy after the change, and the outermost changed inode that contains it.
     fn policy_of(&self, ino: Ino) -> Result<(Policy, Option<Ino>)> {
-        let (mut rules, mut outermost, mut at) = (Vec::new(), None, ino);
+        let mut rules = Vec::new();
+        let mut outermost = None;
+        let mut at = ino;
         loop {
             let inode = match self.volume.namespace.inode(at) {
                 // An inode that was removed concurrently contributes no rules.

@@ -94,7 +94,9 @@ fn verify(
     client: i32,
     progress: Progress<'_>,
 ) -> Result<PinsVerified> {
-    let (of, audit, wait) = (&request.of, request.audit, must_wait(volume, request.wait));
+    let of = &request.of;
+    let audit = request.audit;
+    let wait = must_wait(volume, request.wait);
     let older = request.older_s.map(Duration::from_secs);
     let job = if audit { Job::Audit } else { Job::Verify };
     let only = match request.backend.as_deref() {
@@ -102,8 +104,8 @@ fn verify(
         Some(id) => Some(known_backend(volume, id)?),
         None => None,
     };
-    let (mut window, mut tally) =
-        (VecDeque::<PendingVerification>::new(), VerificationTally::default());
+    let mut window = VecDeque::<PendingVerification>::new();
+    let mut tally = VerificationTally::default();
     let machine = volume.replicator.machine();
     let now = volume.clock.now();
     let mut meter = Meter::start(volume, of, "files verified".into())?;
@@ -159,7 +161,8 @@ fn verify(
         if wait {
             let replicator = Arc::clone(&volume.replicator);
             let label = label.to_owned();
-            let (size, backends) = (record.size, readable);
+            let size = record.size;
+            let backends = readable;
             window.push_back(PendingVerification { label, root, size, backends, replicator });
         } else {
             meter.skip(record.size);
@@ -209,7 +212,8 @@ fn verify_metadata(
     unread: &mut Failures,
     progress: Progress<'_>,
 ) -> Result<u64> {
-    let (mut repaired, checkpointer) = (0, &volume.checkpointer);
+    let mut repaired = 0;
+    let checkpointer = &volume.checkpointer;
     let locations = volume.registry.fleet().read().places();
     let is_selected = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
     for location in

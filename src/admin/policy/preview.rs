@@ -33,10 +33,14 @@ pub(crate) fn preview(
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PolicyPreview> {
     let book = volume.replicator.policies().tried(policy, definitions).map_err(failed)?;
-    let (mut before, mut after) = (PinStateCounts::default(), PinStateCounts::default());
-    let (mut copies_to_make, mut bytes_to_send, mut copies_to_give_up, mut contents) =
-        (0u64, 0u64, 0u64, 0u64);
-    let (mut cursor, total) = (None, volume.namespace.stats().pins);
+    let mut before = PinStateCounts::default();
+    let mut after = PinStateCounts::default();
+    let mut copies_to_make = 0u64;
+    let mut bytes_to_send = 0u64;
+    let mut copies_to_give_up = 0u64;
+    let mut contents = 0u64;
+    let mut cursor = None;
+    let total = volume.namespace.stats().pins;
     loop {
         let page = volume.namespace.contents_page(cursor.as_ref(), PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };

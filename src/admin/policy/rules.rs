@@ -283,7 +283,8 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
 
 /// Returns some paths that use a named policy, followed by the number of further ones.
 fn users(volume: &Volume, name: &str) -> Result<Vec<String>> {
-    let (mut inos, mut more) = (Vec::new(), 0u64);
+    let mut inos = Vec::new();
+    let mut more = 0u64;
     let scan = volume.namespace.each_policy(&mut |ino, text| {
         if split_rule(text).0 == Some(name) {
             if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { more += 1 }

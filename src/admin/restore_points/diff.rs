@@ -33,7 +33,8 @@ fn size(node: Option<&TreeNode>) -> Option<u64> {
 impl Operation for CompareTrees {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<Differences> {
         let (top, _) = split_path(&self.path)?;
-        let (from, to) = (State::select(volume, &self.from)?, State::select(volume, &self.to)?);
+        let from = State::select(volume, &self.from)?;
+        let to = State::select(volume, &self.to)?;
         let open = |state: &State| {
             if !state.is_current() {
                 return state.open(volume, &top);
@@ -50,7 +51,8 @@ impl Operation for CompareTrees {
         let mut found =
             Differences { from: from.moment(), to: to.moment(), ..Differences::default() };
         let mut walk = Comparison::new((&old, old_top), (&new, new_top)).map_err(failed)?;
-        let (interruption, mut done) = (Interruption::of_client(volume, client), 0u64);
+        let interruption = Interruption::of_client(volume, client);
+        let mut done = 0u64;
         while let Some(step) = walk.step().map_err(failed)? {
             let Compared::Entry(pair) = step else { continue };
             done += 1;
@@ -66,12 +68,14 @@ impl Operation for CompareTrees {
                     ChangeKind::Attributes => &mut found.attributes,
                 } += 1;
                 if found.changes.len() < self.limit as usize {
-                    let (old, new) = (pair.old.as_ref(), pair.new.as_ref());
+                    let old = pair.old.as_ref();
+                    let new = pair.new.as_ref();
                     let mut path = path_of(top.iter().chain(walk.names()));
                     if new.or(old).is_some_and(TreeNode::is_directory) && path != "/" {
                         path.push('/');
                     }
-                    let (old_size, new_size) = (size(old), size(new));
+                    let old_size = size(old);
+                    let new_size = size(new);
                     found.changes.push(ChangedPath { change, path, old_size, new_size });
                 }
             }

@@ -96,7 +96,8 @@ impl InPlace<'_, '_> {
         let existing = current.resolve(Ino::ROOT, path).map_err(failed)?;
         let mut walk =
             Comparison::new((self.view, Some(top)), (&current, existing)).map_err(failed)?;
-        let (mut directory, mut ancestors) = (Directory::new(parent), Vec::new());
+        let mut directory = Directory::new(parent);
+        let mut ancestors = Vec::new();
         let mut protected = Protected::default();
         while let Some(step) = walk.step().map_err(failed)? {
             let names = path.iter().chain(walk.names());
@@ -197,7 +198,8 @@ impl InPlace<'_, '_> {
         mut parents: Vec<Name>,
         protected: &mut Protected,
     ) -> Result<()> {
-        let (volume, what) = (self.volume, path_of(&parents));
+        let volume = self.volume;
+        let what = path_of(&parents);
         // A hidden name belongs to an import or upload that was in progress.
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
         let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
@@ -265,7 +267,8 @@ impl InPlace<'_, '_> {
             return copy(old.ino, entry.parent, name);
         }
 
-        let (before, progress) = (self.report.files, &mut self.progress);
+        let before = self.report.files;
+        let progress = &mut self.progress;
         let mut on_page = |counts: &TreeCounts| {
             progress(before + counts.files).map_err(|error| std::io::Error::other(error).into())
         };

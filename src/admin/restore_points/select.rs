@@ -73,7 +73,8 @@ impl State {
     /// Returns the state with this name, or else the newest one at or before this time. A time
     /// selects no snapshot of a single directory.
     pub fn select(volume: &Volume, text: &str) -> Result<Self> {
-        let (text, mut all) = (text.trim(), Self::earlier(volume)?);
+        let text = text.trim();
+        let mut all = Self::earlier(volume)?;
         if let Some(position) = all.iter().position(|state| state.name == text) {
             return Ok(all.swap_remove(position));
         }

@@ -69,7 +69,8 @@ fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<P
 impl Operation for ListVersions {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Versions> {
         let (names, _) = split_path(&self.path)?;
-        let (mut states, now) = (history(volume, &names)?, State::current(volume));
+        let mut states = history(volume, &names)?;
+        let now = State::current(volume);
         let current = node_in(volume, &now, &names)?;
         states.push((now, current));
         let first = states.iter().position(|(_, node)| node.is_some());

@@ -73,8 +73,10 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
 
 impl Operation for SetSchedule {
     fn run(self, context: Context<'_>) -> Result<ScheduleStatus> {
-        let (job, mut spec) = (Job::of(context), self.schedule);
-        let (volume, settings) = (job.volume, settings(job.volume)?);
+        let job = Job::of(context);
+        let mut spec = self.schedule;
+        let volume = job.volume;
+        let settings = settings(job.volume)?;
         if job.client == 0 {
             restrict(&mut spec, &settings)?;
         }

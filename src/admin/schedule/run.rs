@@ -53,8 +53,11 @@ impl Permit {
         client: i32,
         progress: Progress<'_>,
     ) -> Result<ScheduleRun> {
-        let (volume, spec, log) = (&self.volume, &self.spec, &self.volume.schedule_log);
-        let (started, stopwatch) = (volume.clock.now(), Instant::now());
+        let volume = &self.volume;
+        let spec = &self.spec;
+        let log = &self.volume.schedule_log;
+        let started = volume.clock.now();
+        let stopwatch = Instant::now();
         let mut done = log.read(spec, started, |record| Done {
             backup: record.backup.clone(),
             has_target: record.succeeded.is_some(),
@@ -122,7 +125,8 @@ fn problem(
     spec: &ScheduleSpec,
     record: &ScheduleRecord,
 ) -> Result<Option<Problem>> {
-    let (task, timing) = (spec.task.as_str(), spec.timing().map_err(usage)?);
+    let task = spec.task.as_str();
+    let timing = spec.timing().map_err(usage)?;
     if let Some(run) = record.failure() {
         let is_damage = run.result == RunResult::Damaged;
         let kind = if is_damage { AlarmKind::Corrupt } else { AlarmKind::BelowMin };
@@ -186,7 +190,8 @@ pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> 
 }
 
 pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleStatus> {
-    let (log, now) = (&volume.schedule_log, volume.clock.now());
+    let log = &volume.schedule_log;
+    let now = volume.clock.now();
     let record = log.read(spec, now, Clone::clone);
     Ok(ScheduleStatus {
         schedule: spec.clone(),

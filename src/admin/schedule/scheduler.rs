@@ -87,7 +87,8 @@ impl Scheduler {
             if !self.may_run(volume, spec) {
                 continue;
             }
-            let (now, timing) = (volume.clock.now(), spec.timing().map_err(usage)?);
+            let now = volume.clock.now();
+            let timing = spec.timing().map_err(usage)?;
             let is_due = || {
                 let next =
                     volume.schedule_log.read(spec, now, |one| one.next(spec.task, timing, now));
@@ -100,7 +101,8 @@ impl Scheduler {
             let Some(permit) = Permit::acquire(volume, spec).ok().filter(|_| is_due()) else {
                 continue;
             };
-            let (mountpoint, name) = (self.mountpoint.clone(), spec.name.clone());
+            let mountpoint = self.mountpoint.clone();
+            let name = spec.name.clone();
             let run = move || {
                 if let Err(error) = permit.run(mountpoint.as_deref(), 0, &mut |_| {}) {
                     tracing::warn!(%error, schedule = name, "a scheduled run did not succeed");

@@ -87,7 +87,8 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 /// Fails with `code` if there are problems, and names the first.
 fn refuse(problems: &Problems, code: ErrorCode, what: [&str; 2], rest: &str) -> Result<()> {
     let Some(first) = problems.first.first() else { return Ok(()) };
-    let (count, reason) = (counted(problems.count, what[0], what[1]), printable(&first.reason));
+    let count = counted(problems.count, what[0], what[1]);
+    let reason = printable(&first.reason);
     Err(Error::new(code, format!("{count} {rest}, such as {} ({reason})", first.path)))
 }
 
@@ -105,7 +106,8 @@ fn require_current_tree(volume: &Volume) -> Result<()> {
 }
 
 fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
-    let (target, path) = (spec.location().map_err(usage)?, spec.source_path());
+    let target = spec.location().map_err(usage)?;
+    let path = spec.source_path();
     job.refuse_own_directory(&target)?;
     // An empty mountpoint must not silently become a new target on the wrong disk.
     if done.has_target && !Repository::exists(&target)? {
@@ -184,7 +186,8 @@ fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
 }
 
 fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
-    let (target, fraction) = (open(job, spec)?, spec.fraction().map_err(usage)?);
+    let target = open(job, spec)?;
+    let fraction = spec.fraction().map_err(usage)?;
     let verified =
         job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
     done.bytes = verified.bytes_read;
@@ -201,7 +204,8 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 
 fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let target = open(job, spec)?;
-    let (volume, path) = (job.volume.identity.id.to_string(), spec.source_path());
+    let volume = job.volume.identity.id.to_string();
+    let path = spec.source_path();
     let mut manifests = target.newest_of_each()?;
     manifests.retain(|one| one.volume == volume && (spec.path.is_none() || one.path == path));
     if manifests.is_empty() {

@@ -18,7 +18,8 @@ const MAX_INODES: usize = 100_000;
 pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, MetadataError> {
     let mut contents = HashSet::new();
     let Ok((top, _)) = resolve(volume, path.as_bytes()) else { return Ok(contents) };
-    let (mut pending, mut budget) = (vec![top], MAX_INODES);
+    let mut pending = vec![top];
+    let mut budget = MAX_INODES;
     while let Some(ino) = pending.pop() {
         let inode = match volume.namespace.inode(ino) {
             Err(MetadataError::NotFound) => continue,

@@ -544,7 +544,8 @@ pub(crate) fn unsynced_message(
     policy: &Policy,
     needed: usize,
 ) -> String {
-    let (stats, backends) = (volume.namespace.stats(), volume.registry.statuses());
+    let stats = volume.namespace.stats();
+    let backends = volume.registry.statuses();
     let Finding { problem, remedy, .. } =
         Diagnosis::new(volume, &stats, &backends).shortage_cause(policy, needed);
     let label = if label == "/" { "The volume" } else { label };

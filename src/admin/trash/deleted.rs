@@ -100,7 +100,9 @@ fn in_restore_points(
 
 fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
     let files = checkpoints_newest_first(dir);
-    let (mut wanted, mut inodes, mut times) = (roots.clone(), Vec::new(), HashMap::new());
+    let mut wanted = roots.clone();
+    let mut inodes = Vec::new();
+    let mut times = HashMap::new();
     let mut rows = rows_of(&files, Table::Inodes);
     while !wanted.is_empty()
         && let Some(row) = rows.next()

@@ -29,7 +29,8 @@ impl Batch {
         limit: usize,
         max_rows: usize,
     ) -> Result<Self> {
-        let (mut contents, mut scanned) = (Vec::new(), 0);
+        let mut contents = Vec::new();
+        let mut scanned = 0;
         let more = loop {
             let page = volume.namespace.contents_page(after.as_ref(), 1000).map_err(failed)?;
             if page.is_empty() {

@@ -140,14 +140,16 @@ impl Auth {
         let secret = secret("once")?;
         let name = "the owner (cairn open)".to_owned();
         let owner = Caller { name, role: Role::Admin, user: None };
-        let (now, until) = (self.clock.now(), self.until(SIGN_IN));
+        let now = self.clock.now();
+        let until = self.until(SIGN_IN);
         self.sign_ins.lock().add(token_digest(secret.expose()), owner, None, (now, until));
         Ok(secret)
     }
 
     pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
         let secret = secret("session")?;
-        let (now, until) = (self.clock.now(), self.until(SESSION));
+        let now = self.clock.now();
+        let until = self.until(SESSION);
         self.sessions.lock().add(token_digest(secret.expose()), caller, token, (now, until));
         Ok(secret)
     }

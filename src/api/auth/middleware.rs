@@ -122,7 +122,8 @@ async fn authorize(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let (headers, path) = (request.headers(), request.uri().path().to_owned());
+    let headers = request.headers();
+    let path = request.uri().path().to_owned();
     let server = request_authority(headers, request.uri())
         .ok_or_else(|| Problem::new(ProblemCode::Usage, "the Host header is missing or invalid"))?;
     if !is_known_host(server.host(), &provider.site.hosts) {
@@ -165,7 +166,8 @@ async fn authorize(
     let allowed = check_route(&caller, request.method(), &path);
     let mut query = request.uri().query().unwrap_or_default().split('&');
     let note = if query.any(|part| part == "dry_run=true") { " (dry run)" } else { "" };
-    let (who, what) = (caller.name.clone(), format!("{} {path}{note}", request.method()));
+    let who = caller.name.clone();
+    let what = format!("{} {path}{note}", request.method());
     request.extensions_mut().insert(caller);
     let provider = Arc::clone(provider);
     // Run in a task so that the request is audited even if the client disconnects.

@@ -94,7 +94,8 @@ fn class(number: usize) -> String {
 
 /// Returns the least-squares slope per second, or `None` if the points span less than an hour.
 pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
-    let (first, last) = (points.first()?.0, points.last()?.0);
+    let first = points.first()?.0;
+    let last = points.last()?.0;
     if last - first < 3600 {
         return None;
     }
@@ -102,7 +103,8 @@ pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
     let count = share(i64::try_from(points.len()).ok()?, 1);
     let mean_at = points.iter().map(|(second, _)| at(*second)).sum::<f64>() / count;
     let mean = points.iter().map(|(_, value)| value).sum::<f64>() / count;
-    let (mut up, mut across) = (0.0, 0.0);
+    let mut up = 0.0;
+    let mut across = 0.0;
     for (second, value) in points {
         let deviation = at(*second) - mean_at;
         up += deviation * (value - mean);

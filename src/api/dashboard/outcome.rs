@@ -257,7 +257,8 @@ fn restored_version(done: &RestoredPath) -> Outcome {
 }
 
 fn backed_up(done: &Created) -> Outcome {
-    let (files, written) = (files(done.files), bytes(done.written_bytes));
+    let files = files(done.files);
+    let written = bytes(done.written_bytes);
     let privacy = if done.encrypted { "encrypted" } else { "not encrypted" };
     Outcome::from(format!("Backed up {files} as {}, and wrote {written}, {privacy}.", done.id))
         .with_problems("Not backed up:", &done.unreadable)
@@ -389,7 +390,8 @@ fn recovered(done: &RecoveredBackend) -> Outcome {
     if done.state == Some(BackendState::Down) {
         return Outcome::from(html! {}).warn([format!("{id} is still unreachable.")]);
     }
-    let (verified, waiting) = (copies(done.proven), grouped(done.waiting));
+    let verified = copies(done.proven);
+    let waiting = grouped(done.waiting);
     Outcome::from(format!("{id} is reachable: {verified} verified, {waiting} still to verify."))
         .warn((done.bad > 0).then(|| format!("{} failed verification.", copies(done.bad))))
 }

@@ -33,7 +33,8 @@ pub(super) fn map(report: &PinMap) -> Markup {
             (head(&head_of))
             tbody {
                 @for row in &report.rows {
-                    @let (name, files) = (&row.name, row.files);
+                    @let name = &row.name;
+                    @let files = row.files;
                     @let to = path_in_url(format!("{path}/{name}").as_bytes());
                     tr {
                         th scope="row" {

@@ -77,7 +77,8 @@ pub(super) async fn import(
     body: Body,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
-    let (path, handler) = (path.unwrap_or_default(), provider.handler());
+    let path = path.unwrap_or_default();
+    let handler = provider.handler();
     let written = receive(&provider, body.into_data_stream(), move |pieces| {
         write_all(handler.unpack(&path)?, pieces)
     });

@@ -259,7 +259,8 @@ pub(super) async fn put(
     if is_archive && expected != Expected::Nothing {
         return Err(Problem::new(ProblemCode::Usage, "an import cannot overwrite; use a new path"));
     }
-    let (path, handler) = (path_of(&uri), provider.handler());
+    let path = path_of(&uri);
+    let handler = provider.handler();
     if is_archive {
         // An archive can set file owners.
         caller.need_all_files()?;
@@ -345,12 +346,14 @@ pub(super) async fn remove(
     uri: Uri,
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
-    let (path, expected) = (path_of(&uri), expected(&headers, Expected::Whatever)?);
+    let path = path_of(&uri);
+    let expected = expected(&headers, Expected::Whatever)?;
     if dry_run == Some(true) {
         let preview = provider.call(CheckRemoval { path, expected, user: caller.user }).await?;
         return Ok(Json(preview).into_response());
     }
-    let (handler, access) = (provider.handler(), caller.access());
+    let handler = provider.handler();
+    let access = caller.access();
     let removed =
         tokio::task::spawn_blocking(move || handler.remove(&path, &expected, &access)).await;
     removed.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??;

@@ -145,7 +145,8 @@ fn add_section(
     given: &impl Serialize,
     current: &impl Serialize,
 ) -> Result<(), Problem> {
-    let (given, current) = (encode(given)?, encode(current)?);
+    let given = encode(given)?;
+    let current = encode(current)?;
     for (name, value) in given.as_object().into_iter().flatten() {
         if !value.is_null() && *value != current[name] {
             let key = format!("{section}.{name}");

@@ -78,7 +78,8 @@ impl SettingsPatch {
     }
 
     pub fn into_request(self) -> SetSettings {
-        let (mut values, mut policy) = (BTreeMap::new(), Vec::new());
+        let mut values = BTreeMap::new();
+        let mut policy = Vec::new();
         for (key, Assignment { value, .. }) in self.0 {
             if key.contains('.') {
                 values.insert(key, value);

@@ -100,7 +100,8 @@ async fn append(
     from: u64,
     body: Body,
 ) -> Result<Response, Problem> {
-    let (with, of) = (Arc::clone(provider), id.clone());
+    let with = Arc::clone(provider);
+    let of = id.clone();
     let written = receive(provider, body.into_data_stream(), move |pieces| {
         let mut upload = with.partial.take(&of, from)?;
         while let Some(Some(data)) = pieces.blocking_recv() {
@@ -157,7 +158,8 @@ pub(crate) async fn begin(
     let replaces = metadata(&headers, "replace").is_some_and(|value| value == b"true");
     let or = if replaces { Expected::Whatever } else { Expected::Nothing };
     let about = UploadInfo::new(path, length, expected(&headers, or)?);
-    let (with, of) = (Arc::clone(&provider), caller.access());
+    let with = Arc::clone(&provider);
+    let of = caller.access();
     let begun = tokio::task::spawn_blocking(move || {
         // Check the destination now, so that the client does not upload data only to be rejected.
         drop(with.handler().upload(&about.path, about.expected.clone(), &of)?);

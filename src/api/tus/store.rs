@@ -139,14 +139,19 @@ impl UploadStore {
     /// Removes expired uploads and returns the number of unfinished ones.
     fn remove_expired(&self) -> io::Result<usize> {
         let Some(entries) = if_exists(fs::read_dir(&self.dir))? else { return Ok(0) };
-        let (mut left, mut finished) = (0, Vec::new());
+        let mut left = 0;
+        let mut finished = Vec::new();
         for entry in entries {
             let folder = entry?.path();
             let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let late =
                 |(_, since): (u64, SystemTime)| since.elapsed().is_ok_and(|age| age > EXPIRY);
+            let busy = self.busy.lock();
+            let is_busy = busy.contains(&id);
+            let state = synced(&folder).ok();
+            drop(busy);
+
             // An upload with unreadable state is incomplete or damaged, so it is removed too.
-            let (is_busy, state) = (self.busy.lock().contains(&id), synced(&folder).ok());
             if !is_busy && state.is_none_or(late) {
                 remove_if_present(&folder)?;
             } else if is_busy || folder.join("data").exists() {

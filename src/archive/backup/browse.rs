@@ -132,7 +132,8 @@ impl Walk {
 
     fn visit(&mut self, name: Option<Name>, entry: Entry) -> Visit {
         if entry.kind == FileKind::Directory {
-            let (path, entry) = (self.path.clone(), entry.clone());
+            let path = self.path.clone();
+            let entry = entry.clone();
             self.open.push(OpenDirectory { path, entry, listing: None, is_damaged: false });
         }
         Visit::Entry(name, entry)
@@ -207,7 +208,8 @@ impl<'t> Browser<'t> {
         after: &[u8],
         limit: usize,
     ) -> Result<Vec<BackupFile>> {
-        let (mut listing, mut page) = (self.reader.listing(directory)?, Vec::new());
+        let mut listing = self.reader.listing(directory)?;
+        let mut page = Vec::new();
         while page.len() < limit
             && let Some((name, entry)) = listing.next_entry()?
         {

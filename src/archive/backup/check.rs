@@ -81,7 +81,8 @@ impl<'r, 't> Marker<'r, 't> {
     ) -> Result<Problems, BackupError> {
         self.walk += 1;
         self.lost_nodes = Problems::default();
-        let (mut affected, mut done) = (Problems::default(), 0);
+        let mut affected = Problems::default();
+        let mut done = 0;
         let mut stack: Vec<(Vec<u8>, Listing)> = Vec::new();
         let mut next = Some((Vec::new(), manifest.root.clone()));
         loop {

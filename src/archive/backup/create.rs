@@ -253,7 +253,8 @@ impl Frame {
         } else {
             import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?
         };
-        let (cid, listed) = (Some(cid::text(&node.cid)), Some(cid::text(&listing.cid)));
+        let cid = Some(cid::text(&node.cid));
+        let listed = Some(cid::text(&listing.cid));
         Ok((Entry { cid, listing: listed, ..self.entry }, [node, listing]))
     }
 }
@@ -346,7 +347,10 @@ fn store_tree(
     let (view, created) = (source.freeze)()?;
     let top = view.inode(source.top)?;
     let is_bare = options.without_metadata;
-    let (mut files, mut directories, mut bytes, mut stored_bytes) = (0, 0, 0, 0);
+    let mut files = 0;
+    let mut directories = 0;
+    let mut bytes = 0;
+    let mut stored_bytes = 0;
     let mut frame = Frame::new(
         source.top,
         Vec::new(),
@@ -586,7 +590,8 @@ pub(crate) fn create(
         unreadable: Problems::default(),
     };
     let read = || {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES {
             progress(
                 "bytes backed up",

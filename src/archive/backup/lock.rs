@@ -108,7 +108,8 @@ impl<'s> Lock<'s> {
     }
 
     fn take(store: &'s dyn Store, mode: &str) -> Result<Self> {
-        let (machine, nonce) = (machine(), uuid::Uuid::new_v4().simple());
+        let machine = machine();
+        let nonce = uuid::Uuid::new_v4().simple();
         let name = format!("{mode}-{machine}-{}-{nonce}", std::process::id());
         HELD.lock().insert(name.clone());
         let stored = store.put_marker(&format!("{FOLDER}/{name}"));

@@ -105,7 +105,8 @@ impl<'t> Reader<'t> {
         number: usize,
         visit: &mut dyn FnMut(&Index, Block) -> Result<()>,
     ) -> Result<bool> {
-        let (index, part) = (&self.index, &self.index.parts[number]);
+        let index = &self.index;
+        let part = &self.index.parts[number];
         let mut intact = HashSet::new();
         let read = self.target.read_part(&part.name, &mut |block| {
             intact.insert(cid::bytes(&block.cid));

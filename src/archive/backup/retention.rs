@@ -144,7 +144,8 @@ mod tests {
 
     #[test]
     fn each_rule_keeps_the_newest_of_its_periods() {
-        let (none, utc) = (Retention::default(), TimeZone::UTC);
+        let none = Retention::default();
+        let utc = TimeZone::UTC;
         let hours = [1, 2, 25, 26, 167, 168, 169];
         assert_eq!(kept(none, &hours, &utc), [0, 1, 2, 3, 4, 5, 6]);
         assert_eq!(kept(Retention { last: 2, ..none }, &hours, &utc), [5, 6]);

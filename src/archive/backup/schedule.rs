@@ -125,7 +125,8 @@ impl Timing {
     pub fn after(self, last: Timestamp, zone: &TimeZone) -> Timestamp {
         let every_s = self.every.as_secs().cast_signed();
         let on_time = || {
-            let (at, last) = (self.at?, jiff::Timestamp::from_second(last.seconds).ok()?);
+            let at = self.at?;
+            let last = jiff::Timestamp::from_second(last.seconds).ok()?;
             let slot = |day: civil::Date| day.to_datetime(at).to_zoned(zone.clone()).ok();
             let day = last.to_zoned(zone.clone()).date();
             let days = every_s / DAY_S.cast_signed() - i64::from(last < slot(day)?.timestamp());
@@ -144,7 +145,8 @@ fn parse_time_of_day(text: &str) -> Option<civil::Time> {
 impl ScheduleSpec {
     /// Describes the task and its interval, as in `backup daily` or `verify every 7d`.
     pub fn summary(&self) -> String {
-        let (task, interval) = (self.task.as_str(), self.every.trim().to_ascii_lowercase());
+        let task = self.task.as_str();
+        let interval = self.every.trim().to_ascii_lowercase();
         if interval.ends_with("ly") {
             format!("{task} {interval}")
         } else {

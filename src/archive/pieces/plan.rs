@@ -76,7 +76,8 @@ impl Planner {
             }
         }
         self.used += bytes;
-        let (key, is_complete) = (Key::of(id), positions.is_some());
+        let key = Key::of(id);
+        let is_complete = positions.is_some();
         self.placed.insert(key.clone(), (piece, self.current.len()));
         self.current.push(PlannedBlock { key, len, tsize, is_complete, is_top: true });
         Ok(())
@@ -117,8 +118,8 @@ pub(super) fn plan(
             }
         }
         let data = inline.map_or_else(|| load(&id), Ok)?;
-        let (len, pending) =
-            ((!is_inline).then_some(data.len() as u32), children(&id, &data)?.into_iter());
+        let len = (!is_inline).then_some(data.len() as u32);
+        let pending = children(&id, &data)?.into_iter();
         stack.push(Frame { cid: id, len, pending, below: Vec::new() });
     }
     planner.pieces.push(planner.current);

@@ -63,7 +63,8 @@ impl<'a> DagScan<'a> {
         // Do not also report a damaged block as missing.
         let reported = report.damaged.listed.iter().map(|found| found.cid).collect();
         let totals = vec![Totals::default(); block_table.len() as usize];
-        let (stack, dag_stats) = (Vec::new(), DagStats::default());
+        let stack = Vec::new();
+        let dag_stats = DagStats::default();
         Self {
             block_table,
             report,
@@ -103,7 +104,8 @@ impl<'a> DagScan<'a> {
         if let Some(parent) = self.stack.last_mut()
             && !std::mem::replace(&mut parent.has_inlined, true)
         {
-            let (parent, offset) = (parent.cid, parent.offset);
+            let offset = parent.offset;
+            let parent = parent.cid;
             for child in ipld::children(&parent, &self.load(&parent)?)? {
                 if let Some(block) = child.inline.filter(|_| inline_block(&child.cid).is_none()) {
                     self.block_table.insert_inline(&child.cid, offset, block);
@@ -135,7 +137,8 @@ impl<'a> DagScan<'a> {
         }
         let mut chars = 0;
         for level in (1..self.stack.len()).rev() {
-            let (parent, frame) = (&self.stack[level - 1], &self.stack[level]);
+            let parent = &self.stack[level - 1];
+            let frame = &self.stack[level];
             if frame.edge != Edge::Entry {
                 continue;
             }

@@ -246,8 +246,11 @@ impl Scanner {
     /// Returns false for a duplicate.
     fn add_section(&mut self, read: &ReadSection) -> Result<bool, ArchiveError> {
         let ReadSection { section, verdict, body } = read;
-        let (id, at, len) = (section.cid, Some(section.offset), section.data.len());
-        let (offset, prefix) = (self.end, varint_len(body.len() as u64));
+        let id = section.cid;
+        let at = Some(section.offset);
+        let len = section.data.len();
+        let offset = self.end;
+        let prefix = varint_len(body.len() as u64);
         self.end += prefix + body.len() as u64;
         self.report.sections += 1;
         self.spool.append(body)?;
@@ -283,7 +286,8 @@ impl Scanner {
         first_row: usize,
         repeated: &HashSet<u64>,
     ) -> IndexState {
-        let (spool, block_table) = (&self.spool, &mut self.block_table);
+        let spool = &self.spool;
+        let block_table = &mut self.block_table;
         let mut visit = |row: &IndexRow<'_>| {
             let offset = data_offset.saturating_add(row.offset);
             let nothing = || {
@@ -324,7 +328,8 @@ impl Scanner {
     /// Returns the roots to import. Each piece is replaced by the root of its tree.
     fn roots_to_import(&self) -> Result<Vec<WideCid>, ArchiveError> {
         let load = |id: &Cid| self.block_table.load(&self.spool, id);
-        let (mut roots, mut seen) = (Vec::new(), HashSet::new());
+        let mut roots = Vec::new();
+        let mut seen = HashSet::new();
         // Splitters and streaming writers name the empty file where they do not know the root. An
         // archive of that file has no block, or a second root with its metadata.
         let may_have_placeholder =

@@ -55,7 +55,8 @@ fn file_changed_after_check_yields_no_bad_block() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"a small file");
     for version in [1, 2] {
-        let (dir, mut car) = (tempfile::tempdir().unwrap(), blocks.car(version, &[file.cid]));
+        let dir = tempfile::tempdir().unwrap();
+        let mut car = blocks.car(version, &[file.cid]);
         let path = dir.path().join("archive");
         std::fs::write(&path, &car).unwrap();
         let input = std::fs::File::open(&path).unwrap();
@@ -259,7 +260,8 @@ fn invalid_index_is_detected() {
     width[18] = 39;
     wrong(&width, "rows of 39");
     // Unsorted rows would make a binary search miss blocks.
-    let (a, b) = (cid::of_raw(b"a"), cid::of_raw(b"b"));
+    let a = cid::of_raw(b"a");
+    let b = cid::of_raw(b"b");
     let pair = car_v1(&[a], &[(a, b"a"), (b, b"b")]);
     let second = at + section(&a, b"a").len() as u64;
     let mut swapped = index(&[(a, at), (b, second)]);

@@ -27,7 +27,8 @@ fn names_limit<T>(result: Result<T, impl ToString>, limit: &str) {
 }
 
 fn read_within(car: &[u8], allowance: &Allowance) -> Result<Archive, ArchiveError> {
-    let (mut file, spool) = (tempfile::tempfile().unwrap(), tempfile::tempdir().unwrap());
+    let mut file = tempfile::tempfile().unwrap();
+    let spool = tempfile::tempdir().unwrap();
     file.write_all(car).and_then(|()| file.rewind()).unwrap();
     Archive::read_within(
         file,
@@ -143,7 +144,8 @@ fn a_metadata_table_cannot_be_larger_than_its_archive() {
     let unixfs = [&[8, 2][..], &[0x20, 0x80, 0x80, 0x40].repeat(100)].concat();
     let table = Link { cid: node(&blocks, &[(leaf.cid, ""); 100], &unixfs), ..leaf };
     let tables = ["dentries.parquet", "inodes.parquet", "xattrs.parquet"].map(|name| (name, table));
-    let (second, spool) = (blocks.directory(&V1, &tables), tempfile::tempdir().unwrap());
+    let second = blocks.directory(&V1, &tables);
+    let spool = tempfile::tempdir().unwrap();
     names_limit(read_in(&spool, &blocks.car(1, &[leaf.cid, second.cid])).plan(), "metadata");
 }
 

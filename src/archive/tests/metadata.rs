@@ -200,7 +200,8 @@ fn tree_wins_over_conflicting_metadata() {
 #[test]
 fn hard_links_with_different_content_are_split() {
     let mut sample = sample();
-    let (a, b) = (sample.blocks.file(&V1, b"a"), sample.blocks.file(&V1, b"b"));
+    let a = sample.blocks.file(&V1, b"a");
+    let b = sample.blocks.file(&V1, b"b");
     let dir = sample.blocks.directory(&V1, &[("hard", b)]);
     sample.root = sample.blocks.directory(&V1, &[("dir", dir), ("file", a)]).cid;
     let plan = sample.plan();

@@ -91,7 +91,8 @@ fn carv1_matches_golden_bytes() {
 fn carv2_matches_go_car_bytes() {
     let blocks = Blocks::default();
     let profile = Profile::UNIXFS_V1_2025;
-    let (a, b) = (blocks.file(&profile, b"a"), blocks.file(&profile, b"b"));
+    let a = blocks.file(&profile, b"a");
+    let b = blocks.file(&profile, b"b");
     let root = blocks.directory(&profile, &[("a", a), ("b", b)]);
     let data = blocks.car(1, &[root.cid]);
     let mut rows: Vec<(Vec<u8>, u64)> = Vec::new();
@@ -196,8 +197,11 @@ fn prefetch_hints_have_bounded_lookahead() {
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     for version in [1, 2] {
-        let (hinted, mut load) = (RefCell::new(HashSet::new()), blocks.load());
-        let (mut hinted_loads, mut unhinted_loads, mut max_pending) = (0, 0, 0);
+        let hinted = RefCell::new(HashSet::new());
+        let mut load = blocks.load();
+        let mut hinted_loads = 0;
+        let mut unhinted_loads = 0;
+        let mut max_pending = 0;
         let mut watched = |id: &Cid| {
             max_pending = max_pending.max(hinted.borrow().len());
             if hinted.borrow_mut().remove(id) {

@@ -75,7 +75,9 @@ impl EncryptedBase {
     /// Rewrites some names with the current key. Returns whether there were any.
     async fn reencrypt_names(&self) -> Result<bool> {
         let session = &self.session;
-        let (keys, key, oldest_epoch) = (session.keys(), session.key(), session.oldest_epoch());
+        let keys = session.keys();
+        let key = session.key();
+        let oldest_epoch = session.oldest_epoch();
         if oldest_epoch >= key.number {
             return Ok(false);
         }
@@ -184,7 +186,8 @@ impl Backend for EncryptedBase {
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.session.ready().await?;
         let oldest_epoch = self.session.oldest_epoch();
-        let (mut found, keys) = (self.session.storage.names(prefix).await?, self.session.keys());
+        let mut found = self.session.storage.names(prefix).await?;
+        let keys = self.session.keys();
         for (name, value) in &mut found {
             let target = names::decrypt(&keys, oldest_epoch, name, value);
             if target.is_none() {

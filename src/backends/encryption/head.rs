@@ -39,7 +39,8 @@ impl AuthenticatedStore {
         let session = &self.0;
         session.ready().await?;
         // Taken first, so that a concurrent update does not make this read look like a replay.
-        let (seen, oldest_epoch) = (session.generation(), session.oldest_epoch());
+        let seen = session.generation();
+        let oldest_epoch = session.oldest_epoch();
         let (bytes, tag) = match self.inner().head(known).await? {
             HeadState::Is(bytes, tag) => (bytes, tag),
             HeadState::None if seen > 0 => {

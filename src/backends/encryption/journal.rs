@@ -75,7 +75,8 @@ impl EnvelopeWriter {
 }
 
 pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
-    let (envelope, keys) = (Envelope::parse(bytes)?, session.keys());
+    let envelope = Envelope::parse(bytes)?;
+    let keys = session.keys();
     if keys.find(envelope.key).is_none() {
         session.note_unknown_key();
     }

@@ -94,7 +94,8 @@ impl KeyFiles {
         keys: &Keys,
         (oldest_epoch, post_quantum): (u32, bool),
     ) -> Result<()> {
-        let (keyring, text) = (&keys.keyring, keys.keyring.encode()?);
+        let keyring = &keys.keyring;
+        let text = keys.keyring.encode()?;
         let mut slots = Vec::new();
         for slot in &keyring.slots {
             let recipient = age_keys::parse_recipient(&slot.recipient);
@@ -103,7 +104,8 @@ impl KeyFiles {
             slots.push(StoredSlot { identity: slot.identity.clone(), keyring });
         }
         let current = age_keys::encrypt(keys.newest.recipient(post_quantum).as_ref(), &text)?;
-        let (id, revision) = (keyring.id, keyring.revision);
+        let id = keyring.id;
+        let revision = keyring.revision;
         let mut body = Body { copy: 0, keyring: id, revision, oldest_epoch, slots, current };
         for name in NAMES {
             body.copy += 1;

@@ -192,7 +192,8 @@ impl KeyStore {
 
 /// Gives a file that root created to the owner of its folder, whose daemon must read it.
 fn adopt_owner(path: &Path) -> io::Result<()> {
-    let (file, folder) = (fs::metadata(path)?, fs::metadata(path.parent().unwrap_or(path))?);
+    let file = fs::metadata(path)?;
+    let folder = fs::metadata(path.parent().unwrap_or(path))?;
     if file.uid() == folder.uid() || !rustix::process::geteuid().is_root() {
         return Ok(());
     }

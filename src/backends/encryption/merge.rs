@@ -206,7 +206,8 @@ mod tests {
             let other = volume.recovered_with(&owner);
             volume.keys.apply(&KeyEdit::Remove(guest.slot.id.clone())).unwrap();
             other.keys.apply(&ROTATE).unwrap();
-            let (other, wrong) = (other.keyring(), volume.keyring().fingerprint());
+            let other = other.keyring();
+            let wrong = volume.keyring().fingerprint();
             let trusting = |text| Evidence { fingerprint: Some(text), ..Evidence::default() };
             volume.assert_refuses(&other, Evidence::default());
             volume.assert_refuses(&other, trusting(&wrong));
@@ -222,7 +223,8 @@ mod tests {
     #[test]
     fn slot_that_opens_a_trusted_keyring_is_kept() {
         let (volume, [owner, guest]) = Folder::new();
-        let (other, new) = (volume.recovered_with(&owner), slot("new"));
+        let other = volume.recovered_with(&owner);
+        let new = slot("new");
         volume.keys.apply(&ROTATE).unwrap();
         other.keys.apply(&KeyEdit::Add(new.clone())).unwrap();
         other.keys.apply(&KeyEdit::Remove(owner.slot.id)).unwrap();

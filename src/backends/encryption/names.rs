@@ -15,7 +15,8 @@ pub(super) fn encrypt(key: &EpochKeys, name: &str, target: &Cid) -> Result<Cid, 
     let too_long = || {
         BackendError::new(ErrorKind::Invalid, format!("{target} is too long for an encrypted name"))
     };
-    let (mut data, mut nonce) = (target.to_bytes(), [0; NONCE_LEN]);
+    let mut data = target.to_bytes();
+    let mut nonce = [0; NONCE_LEN];
     nonce.copy_from_slice(&key.mac(&format!("name {name}"), &data).as_ref()[..NONCE_LEN]);
     key.names
         .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut data)
@@ -37,7 +38,8 @@ pub(super) fn decrypt<'k>(
     }
     let (nonce, ciphertext) = value.hash().digest().split_first_chunk::<NONCE_LEN>()?;
     keys.epochs.iter().rev().filter(|key| key.number >= oldest_epoch).find_map(|key| {
-        let (nonce, mut data) = (Nonce::assume_unique_for_key(*nonce), ciphertext.to_vec());
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let mut data = ciphertext.to_vec();
         let target = key.names.open_in_place(nonce, Aad::from(name), &mut data).ok()?;
         Some((Cid::try_from(&*target).ok()?, key.id.as_str()))
     })

@@ -55,7 +55,8 @@ impl Plain {
         index: Option<&Path>,
     ) -> Result<Arc<dyn Backend>> {
         let session = self.session(state)?;
-        let (id, limits) = (session.storage.id, Limits::none(session.storage.pack_size));
+        let id = session.storage.id;
+        let limits = Limits::none(session.storage.pack_size);
         let base = Arc::new(EncryptedBase::new(Arc::clone(&session), compress));
         let encoding = Encoding { compress, encryption: Some(Arc::clone(&base) as _) };
         let parts = (base as _, Arc::new(AuthenticatedStore(session)) as _);

@@ -64,7 +64,8 @@ impl Session {
 
     /// Returns the keys. `cairn key` changes them from another process.
     pub fn keys(&self) -> Arc<Keys> {
-        let (version, mut keys) = (self.file.keys.version(), self.keys.lock());
+        let version = self.file.keys.version();
+        let mut keys = self.keys.lock();
         if version.is_some() && version != keys.0 {
             keys.0 = version;
             match self.file.keys.load().and_then(|found| found.map(Keys::new).transpose()) {
@@ -174,7 +175,8 @@ impl Session {
 
     /// Returns the key files that this keyring has signed, newest first.
     async fn authentic_key_files(&self) -> Result<Vec<KeyFile>> {
-        let (KeyFiles(files), keys) = (KeyFiles::read(&*self.storage.packs).await?, self.keys());
+        let KeyFiles(files) = KeyFiles::read(&*self.storage.packs).await?;
+        let keys = self.keys();
         let (ours, foreign): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|file| file.body.keyring == keys.keyring.id);
         if ours.is_empty() && !foreign.is_empty() {
@@ -221,7 +223,8 @@ impl Session {
         let _alone = self.publishing.lock().await;
         let files = self.authentic_key_files().await?;
         self.learn(&files)?;
-        let (keys, oldest_epoch) = (self.keys(), oldest_epoch.max(self.oldest_epoch()));
+        let keys = self.keys();
+        let oldest_epoch = oldest_epoch.max(self.oldest_epoch());
         let wanted = (keys.newest.id.as_str(), keys.keyring.revision, oldest_epoch);
         let is_current =
             |file: &&KeyFile| (file.key(), file.body.revision, file.body.oldest_epoch) == wanted;

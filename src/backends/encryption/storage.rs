@@ -25,7 +25,8 @@ impl Storage {
     pub fn of(plain: &Arc<dyn Backend>, is_on_ipfs: bool) -> Option<Self> {
         let id = plain.id().unwrap_or_default();
         if is_on_ipfs {
-            let (base, store) = (Arc::clone(plain), Arc::new(UnixfsStore::new(Arc::clone(plain))));
+            let base = Arc::clone(plain);
+            let store = Arc::new(UnixfsStore::new(Arc::clone(plain)));
             let packs = Arc::clone(&store) as Arc<dyn PackStore>;
             return Some(Self { base, packs, pack_size: pack::BYTES, id, ipfs: Some(store) });
         }

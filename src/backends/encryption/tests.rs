@@ -121,7 +121,8 @@ fn flip(path: &Path, at: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encoded_directories_pass_conformance() {
-    let (site, count) = (Site::new(), AtomicU32::new(0));
+    let site = Site::new();
+    let count = AtomicU32::new(0);
     let name = || count.fetch_add(1, Ordering::Relaxed).to_string();
     for settings in ["encrypt=1", "encrypt=1&compress=none"] {
         conformance::run(|| async { site.create_as(&name(), settings).await }).await.unwrap();
@@ -164,18 +165,21 @@ async fn incompressible_data_grows_by_less_than_three_percent() {
 
 #[tokio::test]
 async fn damage_anywhere_in_a_pack_is_never_served() {
-    let (site, all) = (Site::new(), blocks(0..12, 100_000));
+    let site = Site::new();
+    let all = blocks(0..12, 100_000);
     site.create().await.put_many(&all).await.unwrap();
     let pack = site.packs().remove(0);
     let intact = fs::read(&pack).unwrap();
     let mut random = fastrand::Rng::with_seed(crate::runtime::test_seed());
     for round in 0..24 {
         let at = if round < 4 { random.usize(..300) } else { random.usize(70_000..1_200_000) };
-        let (mut damaged, is_cut) = (intact.clone(), round % 2 == 1);
+        let mut damaged = intact.clone();
+        let is_cut = round % 2 == 1;
         damaged[at] ^= 1;
         damaged.truncate(if is_cut { at } else { usize::MAX });
         fs::write(&pack, damaged).unwrap();
-        let (backend, mut lost) = (site.open(), 0);
+        let backend = site.open();
+        let mut lost = 0;
         for block in &all {
             match backend.get(&block.cid, Some(10..90_000)).await {
                 Ok(data) => assert!(data == block.data[10..90_000], "byte {at}"),
@@ -329,7 +333,8 @@ async fn scrub_rewrites_a_pack_with_one_damaged_header() {
 
 #[tokio::test]
 async fn blocks_survive_a_damaged_label() {
-    let (site, all) = (Site::new(), blocks(0..6000, 200));
+    let site = Site::new();
+    let all = blocks(0..6000, 200);
     site.create().await.put_many(&all).await.unwrap();
     flip(&site.packs()[0], 100_000);
     assert_has(&*site.open(), &all[3000..3010]).await;
@@ -337,7 +342,8 @@ async fn blocks_survive_a_damaged_label() {
 
 #[tokio::test]
 async fn pack_with_a_damaged_header_is_deleted_after_its_repair() {
-    let (site, all) = (Site::new(), blocks(0..3, 1000));
+    let site = Site::new();
+    let all = blocks(0..3, 1000);
     let backend = site.create().await;
     backend.put_many(&all).await.unwrap();
     let damaged = site.packs().remove(0);
@@ -353,7 +359,8 @@ async fn pack_with_a_damaged_header_is_deleted_after_its_repair() {
 
 #[tokio::test]
 async fn swapped_and_forged_names_are_listed_as_damaged() {
-    let (site, all) = (Site::new(), blocks(0..2, 10));
+    let site = Site::new();
+    let all = blocks(0..2, 10);
     let backend = site.create().await;
     for name in ["a", "b", "c"] {
         backend.put_name(name, &all[0].cid).await.unwrap();
@@ -369,8 +376,10 @@ async fn swapped_and_forged_names_are_listed_as_damaged() {
 
 #[tokio::test]
 async fn journal_envelopes_are_authenticated() {
-    let (site, other) = (Site::new(), Site::new());
-    let (backend, foreign) = (site.create().await, other.create().await);
+    let site = Site::new();
+    let other = Site::new();
+    let backend = site.create().await;
+    let foreign = other.create().await;
     for backend in [&backend, &foreign] {
         backend.probe().await.unwrap();
     }
@@ -388,8 +397,10 @@ async fn journal_envelopes_are_authenticated() {
 
 #[tokio::test]
 async fn bad_heads_and_dead_lists_lose_no_block_and_are_repaired() {
-    let (site, all) = (Site::new(), blocks(0..9, 1000));
-    let (backend, head) = (site.create().await, site.path("packs/head"));
+    let site = Site::new();
+    let all = blocks(0..9, 1000);
+    let backend = site.create().await;
+    let head = site.path("packs/head");
     backend.put_many(&all).await.unwrap();
     let old = fs::read(&head).unwrap();
     let forged = crate::backends::layout::pack::empty_head().unwrap();
@@ -411,7 +422,8 @@ async fn bad_heads_and_dead_lists_lose_no_block_and_are_repaired() {
 
 #[tokio::test]
 async fn one_key_file_is_enough_and_the_other_is_rewritten() {
-    let (site, all) = (Site::new(), blocks(0..1, 10));
+    let site = Site::new();
+    let all = blocks(0..1, 10);
     site.create().await.put_many(&all).await.unwrap();
     for name in ["packs/keys-1.json", "packs/keys-2.json"] {
         flip(&site.path(name), 200);
@@ -422,7 +434,8 @@ async fn one_key_file_is_enough_and_the_other_is_rewritten() {
 
 #[tokio::test]
 async fn new_key_is_used_only_once_the_backend_has_it() {
-    let (site, all) = (Site::new(), blocks(0..4, 1000));
+    let site = Site::new();
+    let all = blocks(0..4, 1000);
     let backend = site.create().await;
     backend.put_many(&all[..2]).await.unwrap();
     site.rotate();
@@ -435,15 +448,14 @@ async fn new_key_is_used_only_once_the_backend_has_it() {
 
 #[tokio::test]
 async fn rotation_leaves_nothing_for_the_old_key() {
-    let (site, all) = (Site::new(), blocks(0..4, 300_000));
+    let site = Site::new();
+    let all = blocks(0..4, 300_000);
     let backend = site.create().await;
     backend.put_many(&all).await.unwrap();
     backend.put_name("a", &all[0].cid).await.unwrap();
     let old = site.keys.load().unwrap().unwrap();
-    let (old_name, old_keys) = (
-        fs::read(site.path("names/a")).unwrap(),
-        fs::read(site.path("packs/keys-1.json")).unwrap(),
-    );
+    let old_name = fs::read(site.path("names/a")).unwrap();
+    let old_keys = fs::read(site.path("packs/keys-1.json")).unwrap();
     site.rotate();
     assert_eq!(site.state().progress(), (EncryptionState::Rotating, false));
     compact(&*backend).await;
@@ -490,7 +502,8 @@ async fn rotation_replaces_the_stored_index() {
 
 #[tokio::test]
 async fn conversion_keeps_every_block_readable_and_resumes() {
-    let (site, all) = (Site::new(), [blocks(0..20, 1000), blocks(20..32, 1 << 20)].concat());
+    let site = Site::new();
+    let all = [blocks(0..20, 1000), blocks(20..32, 1 << 20)].concat();
     let plain = site.open_as("b", "");
     plain.put_many(&all).await.unwrap();
     plain.delete(&all[0].cid).await.unwrap();

@@ -49,7 +49,9 @@ fn pack_of(stored: &str) -> Option<(&str, u64)> {
 
 impl UnixfsStore {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
-        let (roots, leaves, values) = (Cache::new(CACHED), Cache::new(CACHED), Cache::new(CACHED));
+        let roots = Cache::new(CACHED);
+        let leaves = Cache::new(CACHED);
+        let values = Cache::new(CACHED);
         Self { backend, roots, leaves, values }
     }
 
@@ -102,7 +104,8 @@ impl UnixfsStore {
     /// zeros, which fail authentication like any other damage.
     async fn read_file(&self, root: Cid, range: &Range<u64>) -> Result<(Bytes, bool)> {
         let Some(leaves) = self.leaves(root).await? else { return Ok((Bytes::new(), false)) };
-        let (mut reads, mut start) = (Vec::new(), 0);
+        let mut reads = Vec::new();
+        let mut start = 0;
         for (cid, len) in leaves.iter().copied() {
             let within = |at: u64| at.saturating_sub(start).min(len);
             let part = within(range.start)..within(range.end);
@@ -211,7 +214,8 @@ impl PackStore for UnixfsStore {
     }
 
     async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let (range, mut root) = (range.unwrap_or(0..u64::MAX), self.roots.get(name));
+        let range = range.unwrap_or(0..u64::MAX);
+        let mut root = self.roots.get(name);
         let mut data = Bytes::new();
         // If blocks are missing, the object may have been replaced or deleted meanwhile.
         for _ in 0..3 {

@@ -81,7 +81,9 @@ impl Address {
         let folder = folder(url.path().trim_matches('/'))
             .map_err(|why| usage(format!("the folder after the port {why}")))?;
         let port = url.port().unwrap_or(if tls { TLS_PORT } else { scheme.port });
-        let (root, auth, ca) = (None, None, None);
+        let root = None;
+        let auth = None;
+        let ca = None;
         Ok(Self { scheme, tls, host, port, root, folder, auth, ca, durable: false })
     }
 

@@ -107,7 +107,9 @@ impl TransportFailure {
     /// because callers already name the backend.
     pub fn of(error: reqwest::Error) -> (Self, String) {
         let error = error.without_url();
-        let (mut io, mut tls, mut texts) = (None, false, Vec::new());
+        let mut io = None;
+        let mut tls = false;
+        let mut texts = Vec::new();
         for cause in causes(&error) {
             io = io.or(cause.downcast_ref::<io::Error>().map(io::Error::kind));
             tls |= cause.is::<rustls::Error>();
@@ -171,7 +173,8 @@ impl TransportFailure {
 
 /// Returns `error` and its source chain, including the inner errors that `io::Error::source` skips.
 pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error + 'static)> {
-    let (mut all, mut next) = (Vec::new(), Some(error));
+    let mut all = Vec::new();
+    let mut next = Some(error);
     while let Some(at) = next {
         all.push(at);
         let hidden = at.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
@@ -206,8 +209,10 @@ pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
 fn rfc3339(date: &str) -> Option<String> {
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
     let mut words = date.split_once(", ")?.1.strip_suffix(" GMT")?.split(' ');
-    let (day, month) = (words.next()?, words.next()?);
-    let (year, time) = (words.next()?, words.next()?);
+    let day = words.next()?;
+    let month = words.next()?;
+    let year = words.next()?;
+    let time = words.next()?;
     let month = MONTHS.find(month).filter(|at| at % 3 == 0 && month.len() == 3)? / 3 + 1;
     Some(format!("{year}-{month:02}-{day}T{time}Z"))
 }

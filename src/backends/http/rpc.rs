@@ -111,9 +111,11 @@ impl Rpc {
         let queues = SendQueues::default();
         let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
             .map_err(|why| invalid(format!("{at}: {why}")))?;
-        let (source, secret) = (address.auth.clone(), RwLock::new(secret));
+        let source = address.auth.clone();
+        let secret = RwLock::new(secret);
         let key_header = address.key_header().map(HeaderName::from_static);
-        let (words, refused) = (address.words(), AtomicBool::new(false));
+        let words = address.words();
+        let refused = AtomicBool::new(false);
         Ok(Self {
             words,
             client,
@@ -151,7 +153,8 @@ impl Rpc {
         if !self.refused.load(Ordering::Acquire) {
             return Ok(());
         }
-        let (source, at) = (source.clone(), self.at.clone());
+        let source = source.clone();
+        let at = self.at.clone();
         let is_key = self.key_header.is_some();
         let again = tokio::task::spawn_blocking(move || read(Some(&source), is_key, &at)).await;
         let again = again.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))?;
@@ -258,9 +261,11 @@ impl Rpc {
         }
 
         let wait = client::retry_after_ms(response.headers());
-        let (words, at) = (self.words, self.at.clone());
+        let words = self.words;
+        let at = self.at.clone();
         let headers = response.headers().clone();
-        let (body, buffer) = (response.into(), BytesMut::new());
+        let body = response.into();
+        let buffer = BytesMut::new();
         let answer = Answer { words, status, headers, body, at, buffer };
         if status.is_success() {
             return Ok(answer);
@@ -371,8 +376,11 @@ impl Answer {
     /// # Errors
     /// `Corrupt` if it exceeds `max` bytes.
     pub async fn buffered(self, max: usize) -> Result<Self, BackendError> {
-        let (words, status, at) = (self.words, self.status, self.at.clone());
-        let (headers, buffer) = (self.headers.clone(), self.whole(max).await?.into());
+        let words = self.words;
+        let status = self.status;
+        let at = self.at.clone();
+        let headers = self.headers.clone();
+        let buffer = self.whole(max).await?.into();
         Ok(Self { words, status, headers, body: Body::default(), at, buffer })
     }
 
@@ -383,7 +391,8 @@ impl Answer {
 
     /// Parses a body of at most `max` bytes as one JSON value.
     pub async fn json_of<T: DeserializeOwned>(self, max: usize) -> Result<T, BackendError> {
-        let (words, at) = (self.words, self.at.clone());
+        let words = self.words;
+        let at = self.at.clone();
         parse(words, &at, &self.whole(max).await?)
     }
 

@@ -43,7 +43,8 @@ impl Trust {
         let pem = std::fs::read(path).map_err(|error| usage(format!(": {error}")))?;
         let none = || usage(" has no certificate in PEM form");
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-        let (certificates, mut roots) = (certificates.map_err(|_| none())?, RootCertStore::empty());
+        let certificates = certificates.map_err(|_| none())?;
+        let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier =
@@ -87,7 +88,8 @@ impl ServerCertVerifier for Trust {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verdict = if self.certificates.contains(own) {
-            let (validity, now) = (parse(own)?.validity().clone(), now.as_secs().cast_signed());
+            let validity = parse(own)?.validity().clone();
+            let now = now.as_secs().cast_signed();
             if now < validity.not_before.timestamp() {
                 return Err(CertificateError::NotValidYet.into());
             } else if now > validity.not_after.timestamp() {

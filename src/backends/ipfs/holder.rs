@@ -250,7 +250,8 @@ impl Holders {
         if *found != tag(pin_name) {
             return None;
         }
-        let (number, target) = (u64::try_from(*number).ok()?, *target);
+        let number = u64::try_from(*number).ok()?;
+        let target = *target;
         Some(NamePin { name: name.to_owned(), number, target, holder: *holder })
     }
 }
@@ -273,7 +274,8 @@ mod tests {
 
     #[test]
     fn holder_identifies_block_and_folder() {
-        let (here, there) = (Holders::new("photos"), Holders::at_cluster("photos"));
+        let here = Holders::new("photos");
+        let there = Holders::at_cluster("photos");
         let digest = cid::sha256(b"x");
         for id in [cid::v0(&digest), cid::v1(cid::RAW, &digest), cid::v1(cid::DAG_PB, &digest)] {
             for len in [0, 1, 127, 128, 1 << 20, 2 << 20] {

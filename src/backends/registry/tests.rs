@@ -11,7 +11,8 @@ use crate::backends::spec::BackendSpec;
 
 #[test]
 fn built_in_kinds_are_valid_and_distinct() {
-    let (mut names, mut schemes) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut schemes = BTreeSet::new();
     for kind in BUILT_IN {
         table::validate(kind).unwrap();
         assert!(names.insert(kind.name), "{}", kind.name);

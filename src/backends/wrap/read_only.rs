@@ -52,7 +52,8 @@ mod tests {
 
     #[tokio::test]
     async fn read_only_wrapper_rejects_writes_and_deletes() {
-        let (switch, inner) = (Arc::new(AtomicBool::new(false)), Arc::new(MemoryBackend::new("m")));
+        let switch = Arc::new(AtomicBool::new(false));
+        let inner = Arc::new(MemoryBackend::new("m"));
         let backend = Wrapped::new(inner, ReadOnly::new(Arc::clone(&switch)));
         let block = Block::raw("kept".into());
         backend.put(&block).await.unwrap();

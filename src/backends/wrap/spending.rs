@@ -81,7 +81,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_are_counted_by_block_and_bytes_as_they_are_read() {
-        let (meter, inner) = (Arc::new(Meter::default()), Arc::new(MemoryBackend::new("m")));
+        let meter = Arc::new(Meter::default());
+        let inner = Arc::new(MemoryBackend::new("m"));
         let backend = Wrapped::new(inner, Spending::new(Arc::clone(&meter)));
         let blocks = [Block::raw("one".into()), Block::raw("three".into())];
         backend.put_many(&blocks).await.unwrap();

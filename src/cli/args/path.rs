@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn tilde_is_expanded_or_refused() {
-        let (expanded, home) = (|text: &str| expand_home(text.into()), parse_path("~").unwrap());
+        let expanded = |text: &str| expand_home(text.into());
+        let home = parse_path("~").unwrap();
         assert_eq!(expanded("~"), Ok(home.clone()));
         assert_eq!(expanded(" ~/my data"), Ok(home.join("my data")));
         assert_eq!(expanded(" /srv/data"), Ok("/srv/data".into()));

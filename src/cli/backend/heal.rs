@@ -24,7 +24,8 @@ pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
     }
     let request = heal::Heal { backend: args.backend, path, wait: args.wait };
     let report = target.call(&request, output)?;
-    let (due, size) = (files(report.due), ByteSize(report.due_bytes));
+    let due = files(report.due);
+    let size = ByteSize(report.due_bytes);
     let text = match (report.due, args.wait) {
         (0, _) if report.cannot.is_empty() => {
             format!("Nothing to heal: checked {} {scope}.", files(report.contents))
@@ -68,7 +69,8 @@ fn print_report(report: &HealReport, summary: String, output: &Output) {
     for blocked in &report.cannot {
         let names = if blocked.paths.is_empty() { &blocked.first } else { &blocked.paths };
         let more = if (names.len() as u64) < blocked.contents { ", ..." } else { "" };
-        let (count, reason) = (files(blocked.contents), printable(&blocked.reason));
+        let count = files(blocked.contents);
+        let reason = printable(&blocked.reason);
         output.note(&format!("{count} left unchanged ({}{more}): {reason}", names.join(", ")));
     }
 }

@@ -103,7 +103,8 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
     if heal.copies == 0 {
         return Vec::new();
     }
-    let (count, size) = (copies(heal.copies), ByteSize(heal.bytes));
+    let count = copies(heal.copies);
+    let size = ByteSize(heal.bytes);
     let mut lines = vec![String::new(), format!("Healing would create {count} ({size}):")];
     let shares = heal.backends.iter().map(|share| BackendTotals {
         id: share.id.to_string(),
@@ -129,7 +130,8 @@ fn unplaced_lines(heal: &HealEstimate) -> Vec<String> {
     if heal.unplaced_copies == 0 {
         return Vec::new();
     }
-    let (count, size) = (copies(heal.unplaced_copies), ByteSize(heal.unplaced_bytes));
+    let count = copies(heal.unplaced_copies);
+    let size = ByteSize(heal.unplaced_bytes);
     let mut lines = vec![
         String::new(),
         format!("No backend could take {count} ({size}); add a backend, or set a lower target."),

@@ -81,7 +81,8 @@ pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
         (None, mount) => resolve_scope(mount, args.volume)?,
     };
     let MoveOptions { wait, dry_run, stop } = args.options;
-    let (from, to) = (args.from, args.to);
+    let from = args.from;
+    let to = args.to;
     let request = migration::Migrate { from, to, path, wait, dry_run, stop };
     print_move_report(&target.call(&request, output)?, output);
     Ok(())

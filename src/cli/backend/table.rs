@@ -74,7 +74,8 @@ pub(crate) fn print_table(locations: &[Location]) {
     let is_any_encrypted = locations.iter().any(|location| location.privacy().0.is_some());
     let mut headers = vec!["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
     headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
-    let (mut table, mut notes) = (Table::new(&headers).right_align(&[3, 4, 5]), Vec::new());
+    let mut table = Table::new(&headers).right_align(&[3, 4, 5]);
+    let mut notes = Vec::new();
     for backend in locations {
         let id = printable(&backend.id);
         let remarks = remarks(backend).into_iter().chain(encryption_remark(backend));

@@ -19,7 +19,8 @@ pub(super) fn time_left(eta_s: Option<u64>) -> String {
 }
 
 pub(super) fn added(added: &AddedBackend) -> String {
-    let (id, url) = (&added.id, shown_url(&added.url));
+    let id = &added.id;
+    let url = shown_url(&added.url);
     if added.moved {
         format!("Found the unreachable backend {id} at its new address, {url}")
     } else {
@@ -28,7 +29,8 @@ pub(super) fn added(added: &AddedBackend) -> String {
 }
 
 pub(super) fn changed(backend: &ChangedBackend) -> String {
-    let (id, url) = (&backend.id, shown_url(&backend.url));
+    let id = &backend.id;
+    let url = shown_url(&backend.url);
     if backend.changed.is_empty() {
         format!("The backend {id} already has these settings: {url}")
     } else {
@@ -102,11 +104,13 @@ pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
     if preview.copies == 0 {
         return vec![format!("The backend {id} holds no copies, so nothing would move.")];
     }
-    let (held, size) = (copies(preview.copies), ByteSize(preview.bytes));
+    let held = copies(preview.copies);
+    let size = ByteSize(preview.bytes);
     let mut lines =
         vec![format!("The backend {id} holds {held} ({size}) of {}.", files(preview.files))];
     if preview.blocked_copies > 0 {
-        let (count, size) = (copies(preview.blocked_copies), ByteSize(preview.blocked_bytes));
+        let count = copies(preview.blocked_copies);
+        let size = ByteSize(preview.blocked_bytes);
         let reason = match preview.blocked_reason.as_str() {
             "" => "no other backend is available".to_owned(),
             reason => printable(reason),
@@ -127,7 +131,8 @@ pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
 
 pub(super) fn adopted(report: &AdoptionReport) -> Vec<String> {
     let verb = if report.dry_run { "Would adopt" } else { "Adopted" };
-    let (count, size) = (copies(report.adopted), ByteSize(report.adopted_bytes));
+    let count = copies(report.adopted);
+    let size = ByteSize(report.adopted_bytes);
     let mut lines = vec![
         format!("{verb} {count} ({size}) on {}.", report.id),
         format!(

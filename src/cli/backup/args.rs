@@ -348,7 +348,8 @@ pub(super) struct KeyArguments {
 
 impl KeyArguments {
     pub fn read(&self) -> Result<Credentials> {
-        let (identity, passphrase) = (self.identity.as_deref(), self.passphrase_file.as_deref());
+        let identity = self.identity.as_deref();
+        let passphrase = self.passphrase_file.as_deref();
         let mut credentials = Credentials::read(&self.encrypt_to, identity, passphrase)?;
         if credentials.is_empty() {
             credentials.passphrase = match std::env::var(PASSPHRASE_VARIABLE) {

@@ -59,7 +59,8 @@ pub(in crate::cli) fn with_progress<T>(
     terminated: Option<&AtomicBool>,
     work: impl FnOnce(Progress<'_>) -> Result<T, BackupError>,
 ) -> Result<T> {
-    let (mut display, mut steps) = (output.progress(), 0u64);
+    let mut display = output.progress();
+    let mut steps = 0u64;
     Ok(work(&mut |what, done, total| {
         if terminated.is_some_and(|flag| flag.load(Ordering::Acquire)) {
             return Err(BackupError::Failed("the command was interrupted".into()));
@@ -156,7 +157,8 @@ fn drill_backups(
 
 fn create(arguments: Create, output: &Output) -> Result<()> {
     let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
-    let (target, credentials) = (Location::parse(&arguments.to)?, arguments.keys.read()?);
+    let target = Location::parse(&arguments.to)?;
+    let credentials = arguments.keys.read()?;
     Location::refuse_encrypt_setting(&arguments.to, !credentials.is_empty())?;
     if credentials.is_empty() {
         let remedy = "set CAIRN_BACKUP_PASSPHRASE, or pass --passphrase-file or --encrypt-to";
@@ -198,7 +200,8 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
 
 fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
     let mut browser = Browser::open(target)?;
-    let (mut walk, mut damaged) = (Walk::new(path, browser.find(&target.select(at)?, path)?), 0);
+    let mut walk = Walk::new(path, browser.find(&target.select(at)?, path)?);
+    let mut damaged = 0;
     while let Some(visit) = walk.step(&mut browser)? {
         match visit {
             Visit::Entry(_, entry) if !walk.path.is_empty() => {
@@ -340,7 +343,8 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
             files(&target.open()?, at.as_deref(), &path, output)
         }
         BackupVerb::Verify { target, sample } => {
-            let (target, fraction) = (target.open()?, sample.unwrap_or(1.0));
+            let target = target.open()?;
+            let fraction = sample.unwrap_or(1.0);
             let verified =
                 with_progress(output, None, |progress| check::verify(&target, fraction, progress))?;
             output.lines(&verified, &text::verified(&verified, target.has_met_archived()));

@@ -85,7 +85,8 @@ fn export_pieces(
         target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
     // The directory may be new too.
     rustix::fs::syncfs(&opened).map_err(|error| failure(dir, error.into()))?;
-    let (pieces, padded) = (counted(done.pieces, "piece", "pieces"), ByteSize(done.padded_bytes));
+    let pieces = counted(done.pieces, "piece", "pieces");
+    let padded = ByteSize(done.padded_bytes);
     let lines = [
         format!(
             "Exported {} as {pieces} ({}, padded {padded}).",
@@ -147,9 +148,10 @@ pub(in crate::cli) fn describe_backend_export(
     file: &Path,
 ) -> Vec<String> {
     let ExportedBackend { id, cid, contents, blocks, bytes, .. } = exported;
-    let (files, blocks) =
-        (counted(*contents, "file", "files"), counted(*blocks, "block", "blocks"));
-    let (file, size) = (shown(file), ByteSize(*bytes));
+    let files = counted(*contents, "file", "files");
+    let blocks = counted(*blocks, "block", "blocks");
+    let file = shown(file);
+    let size = ByteSize(*bytes);
     vec![
         format!("Exported {files} of backend \"{id}\" to {file} ({size}, {blocks})."),
         cid_line(cid),

@@ -70,7 +70,8 @@ fn list(file: &Path, output: &Output) -> Result<()> {
     let mut reader = CarReader::new(input).map_err(damaged)?.with_padding();
     let mut listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
     let mut add = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(failed);
-    let (is_json, mut separator) = (output.is_json(), "");
+    let is_json = output.is_json();
+    let mut separator = "";
     if is_json {
         add(format_args!("["))?;
     } else if std::io::stdout().is_terminal() {
@@ -78,7 +79,9 @@ fn list(file: &Path, output: &Output) -> Result<()> {
         add(format_args!("{:59} {:>12} {:>9}\n", "CID", "OFFSET", "BYTES"))?;
     }
     while let Some(section) = reader.next_section().map_err(damaged)? {
-        let (cid, offset, bytes) = (section.cid.to_string(), section.offset, section.data.len());
+        let cid = section.cid.to_string();
+        let offset = section.offset;
+        let bytes = section.data.len();
         if is_json {
             let row = serde_json::to_string(&SectionRow { bytes, cid, offset }).map_err(failed)?;
             add(format_args!("{}{row}", std::mem::replace(&mut separator, ",")))?;

@@ -46,7 +46,8 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
 }
 
 fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
-    let (id, is_directory) = (&spec.id, spec.path().is_some());
+    let id = &spec.id;
+    let is_directory = spec.path().is_some();
     let recover = Suggestion::cairn("backend recover").arg(id);
     let replace = Suggestion::cairn("backend replace").arg(id).words("URL");
     let retry = format!("then run {recover}, which downloads its copies to verify them");

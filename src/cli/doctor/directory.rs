@@ -19,7 +19,8 @@ const EXHAUSTED_BYTES: u64 = 96 << 20;
 const LOW_BYTES: u64 = 2 << 30;
 
 pub(super) fn permissions(dir: &Path) -> Finding {
-    let (check, shown) = (Check("permissions"), crate::cli::output::shown(dir));
+    let check = Check("permissions");
+    let shown = crate::cli::output::shown(dir);
     let found = match std::fs::metadata(dir) {
         Ok(found) => found,
         Err(error) => {

@@ -87,7 +87,8 @@ fn members<'c>(root: &'c Command, names: &'c [&str]) -> impl Iterator<Item = &'c
 
 /// Replaces clap's single list of commands with one list per group.
 pub(super) fn grouped(root: Command) -> Command {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|verb| verb.get_name().len()).max().unwrap_or(0);
     let mut template = vec!["{about-with-newline}\n{usage-heading} {usage}".to_owned()];
     for (title, names) in GROUPS {

@@ -12,7 +12,8 @@ use crate::cli::args::tree::{WITHOUT_VOLUME, command, parse};
 fn leaves() -> Vec<(Vec<String>, Command)> {
     let mut root = command();
     root.build();
-    let (mut leaves, mut stack) = (Vec::new(), vec![(Vec::new(), root)]);
+    let mut leaves = Vec::new();
+    let mut stack = vec![(Vec::new(), root)];
     while let Some((words, command)) = stack.pop() {
         for inner in command.get_subcommands().filter(|inner| inner.get_name() != "help") {
             stack

@@ -185,7 +185,8 @@ impl KeyCommand<'_> {
 
     fn print(&self, done: Option<String>, backends: &[EncryptedBackend]) -> Result<()> {
         let keyring = self.keyring()?;
-        let (epoch, post_quantum) = (keyring.epoch(), keyring.post_quantum);
+        let epoch = keyring.epoch();
+        let post_quantum = keyring.post_quantum;
         let listing = Listing {
             epoch,
             post_quantum,
@@ -326,7 +327,8 @@ impl KeyCommand<'_> {
         options: &UnlockOptions,
     ) -> Result<()> {
         let named = from.map(|url| BackendSpec::parse(url, &[])).transpose().map_err(usage)?;
-        let (mut unlocked, mut refusal) = (false, None);
+        let mut unlocked = false;
+        let mut refusal = None;
         for spec in named.map_or_else(|| self.specs.clone(), |spec| vec![spec]) {
             match keys::key_files(&spec) {
                 Ok(files) if files.is_empty() => {}

@@ -87,8 +87,8 @@ fn create_if_needed<'u>(
 ) -> Result<()> {
     // The command itself reports an invalid URL.
     let specs = urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok());
-    let (specs, keys): (Vec<_>, _) =
-        (specs.filter(BackendSpec::is_encrypted).collect(), KeyStore::of_volume(dir));
+    let specs: Vec<_> = specs.filter(BackendSpec::is_encrypted).collect();
+    let keys = KeyStore::of_volume(dir);
     if specs.is_empty() || keys.exists() {
         return Ok(());
     }

@@ -194,7 +194,8 @@ fn mount_with_options(
         passthrough: options.passthrough,
         ..MountOptions::default()
     };
-    let (ready, http) = (request.ready.clone(), request.http.http);
+    let ready = request.ready.clone();
+    let http = request.http.http;
     let mount = MountRequest { volume: dir, mountpoint, mode, options: kernel, ready, http };
     run_mount_with(&mount, &start, &sharing)
 }
@@ -299,7 +300,8 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
         ..MountOptions::default()
     };
     let notify_daemon = || {
-        let (read_only, access_times) = (kernel.read_only, options.access_times());
+        let read_only = kernel.read_only;
+        let access_times = options.access_times();
         let message = Message::new(&Remount { read_only, access_times })?;
         let gone = || failed(format!("{}: daemon not responding", mountpoint.display()));
         send(&dir, &message, &mut |_| {}, &mut |_| true).ok_or_else(gone)?
@@ -309,7 +311,8 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
     if !kernel.read_only {
         notify_daemon()?;
     }
-    let (start, pause) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pause = Shutdown::default();
     loop {
         match crate::fuse::remount(&mountpoint, &kernel) {
             Ok(()) if kernel.read_only => return notify_daemon().map(drop),
@@ -335,7 +338,8 @@ fn prepare(
     if request.ready.is_some() {
         return Ok(());
     }
-    let (exists, change) = (Identity::exists(dir), request.local.change());
+    let exists = Identity::exists(dir);
+    let change = request.local.change();
     if exists && Lock::is_held(Target::of_volume(Some(dir.to_owned()))?.volume()) {
         // Fails unless the lock belongs to a mount that is shutting down and releases it.
         drop(Lock::take(dir)?);

@@ -38,7 +38,8 @@ impl Call {
     /// Parses as getopt(3) does. An unknown flag is only a warning, which clap cannot express:
     /// a newer mount(8) must not make the boot fail.
     fn parse(words: &[OsString]) -> Result<Self> {
-        let (mut call, mut words) = (Self::default(), words.iter());
+        let mut call = Self::default();
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             match word.as_bytes() {
                 b"--" => call.paths.extend(words.by_ref().map(PathBuf::from)),
@@ -128,7 +129,8 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
     };
     // Entering a namespace changes the working directory.
     let absolute = |path: &Path| std::path::absolute(path).map_err(usage);
-    let (volume, mountpoint) = (absolute(volume)?, absolute(mountpoint)?);
+    let volume = absolute(volume)?;
+    let mountpoint = absolute(mountpoint)?;
     if call.sloppy {
         call.options.retain(|word| {
             let supported = Options::default().set(word).is_ok();
@@ -158,7 +160,8 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
     if call.fake {
         check_only(&volume, &mountpoint, &options)?;
         if call.verbose {
-            let (volume, mountpoint) = (volume.display(), mountpoint.display());
+            let volume = volume.display();
+            let mountpoint = mountpoint.display();
             print_stderr(format_args!("cairn: would mount {volume} on {mountpoint}"));
         }
         return Ok(None);

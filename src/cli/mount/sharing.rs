@@ -126,7 +126,8 @@ pub(super) fn prepare_shared(
     (sharing, start): (&Sharing, &StartOptions),
     prepare_volume: impl FnOnce(&[String], LocalChange) -> Result<()>,
 ) -> Result<()> {
-    let (unlock, local) = (UnlockOptions::default(), request.local.change());
+    let unlock = UnlockOptions::default();
+    let local = request.local.change();
     let ask = || unlock.credential();
     if let Sharing::Cluster(options) = sharing {
         if let Some(store) = options.store.as_ref().and_then(BackendSpec::path) {

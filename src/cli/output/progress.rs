@@ -187,7 +187,8 @@ fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String
     let (label, pace) = split_pace(&report.what);
     let action = label.strip_prefix("bytes ");
     let amount = |n| if action.is_some() { ByteSize(n).to_string() } else { grouped(n) };
-    let (label, done) = (action.unwrap_or(label), report.done);
+    let label = action.unwrap_or(label);
+    let done = report.done;
     let total = report.total.filter(|total| *total > 0).map(|total| total.max(done));
     let mut parts = vec![match total {
         Some(total) => {
@@ -199,7 +200,8 @@ fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String
     if let Some(pace) = pace {
         parts.push(pace.to_owned());
     } else if advanced > 0 && elapsed >= SHORTEST_SAMPLE {
-        let (advanced, millis) = (u128::from(advanced), elapsed.as_millis());
+        let advanced = u128::from(advanced);
+        let millis = elapsed.as_millis();
         let per =
             |unit_millis: u128| u64::try_from(advanced * unit_millis / millis).unwrap_or(u64::MAX);
         parts.push(match per(1000) {
@@ -257,7 +259,8 @@ mod tests {
 
     #[test]
     fn lines_without_a_terminal_become_rare() {
-        let (mut progress, start) = (Progress::new(false, |_| {}), Instant::now());
+        let mut progress = Progress::new(false, |_| {});
+        let start = Instant::now();
         (progress.next_update, progress.interval) = (Some(start + FIRST_INTERVAL), FIRST_INTERVAL);
         let is_printed = |second: &u64| {
             let now = start + Duration::from_secs(*second);

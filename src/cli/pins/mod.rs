@@ -229,7 +229,8 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
     if let (Some(min), Some(max)) = (request.min_size, request.max_size)
         && min > max
     {
-        let (min, max) = (ByteSize(min), ByteSize(max));
+        let min = ByteSize(min);
+        let max = ByteSize(max);
         return Err(usage(format!("--min-size ({min}) is larger than --max-size ({max})")));
     }
     let listing = fetch_pages(target, request, output)?;
@@ -310,7 +311,8 @@ fn seconds_since(time: Timestamp) -> u64 {
 /// Fetches pages until the limit is reached, the listing ends or [`MAX_SCANNED_ROWS`] rows were
 /// scanned. Each request scans a bounded number of rows, so a page may be empty.
 fn fetch_pages(target: &Target, mut request: ListPins, output: &Output) -> Result<PinListing> {
-    let (mut pins, mut examined) = (Vec::new(), 0);
+    let mut pins = Vec::new();
+    let mut examined = 0;
     loop {
         let page = target.call(&request, output)?;
         examined += page.examined;

@@ -136,7 +136,9 @@ pub(crate) fn resolve_exact_selectors(
 
 /// Splits selectors into batches of about [`MAX_REQUEST_BYTES`]. Returns at least one batch.
 fn batches(all: Vec<What>) -> Vec<Vec<What>> {
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
     for selector in all {
         bytes += match &selector {
             What::Path(path) => path.len(),

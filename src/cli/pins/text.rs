@@ -137,7 +137,8 @@ fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
         (totals.at_target, "at target"),
         (totals.over_max, "above maximum"),
     ]);
-    let (count, size) = (files(totals.files), ByteSize(totals.bytes));
+    let count = files(totals.files);
+    let size = ByteSize(totals.bytes);
     let mut lines = vec![format!("{path} has {count} ({size}): {by_state}.")];
     if totals.damaged > 0 {
         let count = counted(totals.damaged, "file has", "files have");

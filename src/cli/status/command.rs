@@ -302,7 +302,8 @@ impl Report<'_> {
         }
         let moves = moves.iter().map(|job| {
             let moved = counted(job.moved, "file", "files");
-            let (bytes, left) = (ByteSize(job.moved_bytes), grouped(job.left));
+            let bytes = ByteSize(job.moved_bytes);
+            let left = grouped(job.left);
             format!("{}: {moved} ({bytes}) moved, {left} left", job.what)
         });
         self.list("moving", moves);

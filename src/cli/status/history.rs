@@ -60,7 +60,8 @@ pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()
     let at = |flag, text: Option<String>| {
         text.map(|text| time(flag, &text).map(|at| at.seconds)).transpose()
     };
-    let (from, to) = (at("since", since)?, at("until", until)?);
+    let from = at("since", since)?;
+    let to = at("until", until)?;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let request = GetHistory { metrics, from, to, points: HISTORY_POINTS };
     let history = target.call(&request, output)?;

@@ -93,7 +93,8 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
         }
         ClusterVerb::Promote { target, node, force } => {
             let promoted = open(target)?.call(&PromoteNode { node, force }, output)?;
-            let (leader, epoch) = (printable(&promoted.leader), promoted.epoch);
+            let leader = printable(&promoted.leader);
+            let epoch = promoted.epoch;
             output.sentence(
                 &promoted,
                 &format!("Node \"{leader}\" is the leader, in epoch {epoch}."),

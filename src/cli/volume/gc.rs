@@ -229,7 +229,8 @@ fn restore_path(
     let (target, path) = Target::of_destination(source, volume.clone())?;
     let to = destination(&target, to, volume)?;
     let done = target.call(&RestoreTrashPath { path, to }, output)?;
-    let (files, path) = (counted(done.files, "file", "files"), done.path.trim_start_matches('/'));
+    let files = counted(done.files, "file", "files");
+    let path = done.path.trim_start_matches('/');
     let mut lines = vec![format!("Restored {files} ({}) to /{path}.", ByteSize(done.bytes))];
     if done.directories > 0 {
         let directories = counted(done.directories, "directory", "directories");

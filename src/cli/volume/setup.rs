@@ -144,7 +144,8 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
         format!("  cairn mount MOUNTPOINT --volume {}", shell_word(&created.dir)),
     ];
     output.lines(&created, &lines);
-    let (min, backends) = (usize::from(options.policy.min), options.backends.len());
+    let min = usize::from(options.policy.min);
+    let backends = options.backends.len();
     if local.role == Some(LocalRole::Cache) && backends < min {
         output.note(&format!(
             "The policy requires at least {min} copies, and a cache does not count as one. With \
@@ -214,7 +215,8 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let (settings, origins) = Settings::load_with_origins(&dir).map_err(usage)?;
     let values = serde_json::to_value(&settings).map_err(failed)?;
     let config = settings.config;
-    let (mut rows, mut lines) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut lines = Vec::new();
     for (key, origin) in &origins {
         let value = key
             .split_once('.')
@@ -235,7 +237,8 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
         );
     }
     for (number, hook) in (1..).zip(&config.hooks) {
-        let (name, on) = (hook_name(hook), &hook.on);
+        let name = hook_name(hook);
+        let on = &hook.on;
         let alarms: Vec<&str> = on.iter().map(|kind| kind.as_str()).collect();
         let value = encode(&HookSummary {
             name: &name,

@@ -41,7 +41,8 @@ pub(crate) struct IndexBuilder(BTreeMap<u64, BTreeMap<usize, Vec<u8>>>);
 
 impl IndexBuilder {
     pub fn push(&mut self, id: &Cid, offset: u64) {
-        let (code, digest) = (id.hash().code(), id.hash().digest());
+        let code = id.hash().code();
+        let digest = id.hash().digest();
         let rows = self.0.entry(code).or_default().entry(digest.len() + 8).or_default();
         rows.extend_from_slice(digest);
         rows.extend_from_slice(&offset.to_le_bytes());
@@ -147,7 +148,8 @@ fn bucket(
     if !(9..=MAX_WIDTH).contains(&width) || !bytes.is_multiple_of(u64::from(width)) {
         return Err(format!("a bucket of {bytes} bytes in rows of {width}"));
     }
-    let (mut row, mut last) = (vec![0; width as usize], Vec::new());
+    let mut row = vec![0; width as usize];
+    let mut last = Vec::new();
     for _ in 0..bytes / u64::from(width) {
         input.read_exact(&mut row).map_err(|_| "it is truncated".to_owned())?;
         let Some((digest, offset)) = row.split_last_chunk::<8>() else {

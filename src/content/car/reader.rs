@@ -195,7 +195,9 @@ impl<R: Read> CarReader<R> {
             let bytes = fields[at..at + 8].iter().rev();
             bytes.fold(0u64, |value, byte| (value << 8) | u64::from(*byte))
         };
-        let (data_offset, data_size, index_offset) = (number(16), number(24), number(32));
+        let data_offset = number(16);
+        let data_size = number(24);
+        let index_offset = number(32);
         let end = data_offset
             .checked_add(data_size)
             .ok_or_else(|| bad("the data size overflows".into()))?;

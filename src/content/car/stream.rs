@@ -49,8 +49,8 @@ pub(crate) struct CarStream {
 impl CarStream {
     /// Writes the header.
     pub fn start(out: &mut dyn Write, roots: &[WideCid]) -> io::Result<Self> {
-        let (header, buffer) =
-            (CarHeader::new_v1(roots.iter().map(WideCid::narrow).collect()), Buffer::default());
+        let header = CarHeader::new_v1(roots.iter().map(WideCid::narrow).collect());
+        let buffer = Buffer::default();
         let mut stream = Self { writer: CarWriter::new(header, buffer.clone()), buffer };
         run(stream.writer.write_header())?;
         // `iroh-car` has no type for such a root.

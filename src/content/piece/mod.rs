@@ -69,7 +69,8 @@ impl CommP {
         bytes[..self.partial.len()].copy_from_slice(&self.partial);
         self.partial.clear();
         for first_bit in [0, 254, 508, 762] {
-            let (start, shift) = (first_bit / 8, first_bit % 8);
+            let start = first_bit / 8;
+            let shift = first_bit % 8;
             let mut leaf: TreeNode = std::array::from_fn(|n| {
                 (u16::from_le_bytes([bytes[start + n], bytes[start + n + 1]]) >> shift) as u8
             });

@@ -101,7 +101,8 @@ impl Node {
 
     /// Returns a current view, and the name of the node that a command is for.
     fn resolve(&self, node: Option<String>) -> Result<(Arc<View>, String)> {
-        let (view, id) = (self.bridge.block_on(self.refresh())?, node.unwrap_or(self.id.clone()));
+        let view = self.bridge.block_on(self.refresh())?;
+        let id = node.unwrap_or(self.id.clone());
         if view.nodes.contains_key(&id) {
             return Ok((view, id));
         }

@@ -121,7 +121,8 @@ impl Elector {
     /// Runs until [`Elector::stop`].
     pub(super) fn run(&self) {
         self.duties.start(&self.node, &self.state);
-        let (mut pause, sleep) = (Duration::ZERO, Shutdown::default());
+        let mut pause = Duration::ZERO;
+        let sleep = Shutdown::default();
         while !sleep.wait(pause) {
             let mut progress = self.progress.lock();
             if progress.is_stopped {
@@ -157,7 +158,8 @@ impl Elector {
     }
 
     fn step(&self, progress: &mut Progress) -> Result<()> {
-        let (node, volume) = (&self.node, self.state.volume()?);
+        let node = &self.node;
+        let volume = self.state.volume()?;
         if node.leading_epoch().is_some() {
             return self.lead(progress, &volume);
         }
@@ -198,7 +200,8 @@ impl Elector {
 
     /// Returns whether this node should try to fill a vacancy that it has seen `since`.
     fn is_turn(&self, view: &View, volume: &Volume, since: Instant) -> bool {
-        let (node, role) = (&self.node, self.node.options.role);
+        let node = &self.node;
+        let role = self.node.options.role;
         if role == ClusterRole::Leecher
             || node.has_left()
             || node.valid_lease().is_none()
@@ -224,7 +227,8 @@ impl Elector {
     }
 
     fn campaign(&self, progress: &mut Progress, view: &View, volume: &Volume) -> Result<()> {
-        let (node, force) = (&self.node, view.successor.as_ref().is_some_and(|one| one.force));
+        let node = &self.node;
+        let force = view.successor.as_ref().is_some_and(|one| one.force);
         let highest = volume.check_backends(force).map_err(cannot_lead)?;
         let is_reachable =
             |id: &String| id.parse().is_ok_and(|id| volume.registry.get(&id).is_some());
@@ -300,7 +304,8 @@ impl Elector {
         if !progress.is_check_due() {
             return Ok(());
         }
-        let (node, view) = (&self.node, self.node.view());
+        let node = &self.node;
+        let view = self.node.view();
         update_marker(volume, false);
         let announced: BTreeSet<_> =
             view.members.values().filter_map(|one| one.conflict.clone()).collect();
@@ -455,8 +460,10 @@ impl Elector {
     }
 
     pub(super) fn describe(&self) -> Result<ClusterNode> {
-        let (node, volume) = (&self.node, self.state.volume()?);
-        let (stats, backends) = (volume.namespace.stats(), volume.registry.statuses());
+        let node = &self.node;
+        let volume = self.state.volume()?;
+        let stats = volume.namespace.stats();
+        let backends = volume.registry.statuses();
         let safety = Assessor::new(&volume).assess();
         let verdict = Diagnosis::new(&volume, &stats, &backends).verdict(&safety, None);
         let state = node.state(&volume);

@@ -62,7 +62,8 @@ impl Node {
     /// # Errors
     /// `Busy` if etcd is unreachable; `Usage` if the node does not belong in the cluster.
     pub(super) async fn register(&self) -> Result<()> {
-        let (directory, member) = (&self.directory, self.member()?);
+        let directory = &self.directory;
+        let member = self.member()?;
         let mut view = self.refresh().await?;
         check_volume(&view, &self.options.url.name, self.volume, true)?;
         if let Some((other, lease)) = view.members.get(&self.id).zip(view.lease_of(&self.id)) {
@@ -92,7 +93,8 @@ impl Node {
     }
 
     async fn renew(&self) -> Result<()> {
-        let (lease, requested) = (self.lease.lock().map(|lease| lease.id), Instant::now());
+        let lease = self.lease.lock().map(|lease| lease.id);
+        let requested = Instant::now();
         let Some(lease) = lease else { return self.register().await };
         let is_alive = self.directory.etcd.keep_alive(lease).await?;
         // A term ends at the first lapse, even if etcd has extended the lease meanwhile.
@@ -101,7 +103,8 @@ impl Node {
         if !is_alive {
             return Err(busy("the lease has expired"));
         }
-        let (view, member) = (self.view(), self.member()?);
+        let view = self.view();
+        let member = self.member()?;
         if view.members.get(&self.id) != Some(&member) && !self.has_left() {
             self.directory.set_member(&view, (&self.id, &member), lease).await?;
         }

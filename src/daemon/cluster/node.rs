@@ -207,7 +207,8 @@ impl Node {
     }
 
     pub(super) fn is_member(&self, token: &str) -> bool {
-        let (digest, view) = (token_digest(token), self.view());
+        let digest = token_digest(token);
+        let view = self.view();
         let known = view.members.values().map(|member| &member.token_digest);
         known.chain([&self.access.token_digest]).any(|known| digests_match(known, &digest))
     }
@@ -220,7 +221,8 @@ impl Node {
     /// Fences the leader's session if its term has ended. Returns the epoch while it has not.
     pub(crate) fn leading_epoch(&self) -> Option<u64> {
         let term = self.term.lock().clone()?;
-        let (checkpointer, view) = (term.checkpointer.upgrade()?, self.view());
+        let checkpointer = term.checkpointer.upgrade()?;
+        let view = self.view();
         let is_elected = view.leader.as_ref().is_some_and(|leader| leader.epoch == term.epoch);
         if self.valid_lease() != Some(term.lease) {
             checkpointer.fence("this node has lost its lease in etcd".to_owned());
@@ -288,7 +290,8 @@ impl Node {
     }
 
     pub(crate) fn update_gauges(&self, volume: &Volume) {
-        let (metrics, view) = (metrics(), self.view());
+        let metrics = metrics();
+        let view = self.view();
         let has_lease = self.valid_lease().is_some();
         let leader = view.leader.as_ref().filter(|_| has_lease);
         metrics.cluster_node(self.options.role.as_str(), self.state(volume).as_str());

@@ -64,7 +64,8 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
     let node = Arc::clone(&elector.node);
     let listen = node.options.url.peer.map_or_else(|| address_towards(&node.options.url), Ok)?;
     let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
-    let (folder, certificate) = (dir.join(NODE_FOLDER), made.cert.pem());
+    let folder = dir.join(NODE_FOLDER);
+    let certificate = made.cert.pem();
     let files = (folder.join("certificate.pem"), folder.join("key.pem"));
     std::fs::create_dir_all(&folder)
         .and_then(|()| replace_file(&files.0, certificate.as_bytes(), 0o600))
@@ -233,7 +234,8 @@ impl ClusterService {
     /// Starts to take part in elections, and waits briefly for a leader. Returns a description of
     /// the result for the user.
     pub fn start_elections(&self) -> Result<String> {
-        let (elector, node) = (Arc::clone(&self.elector), &self.elector.node);
+        let elector = Arc::clone(&self.elector);
+        let node = &self.elector.node;
         if let Err(error) = elector.fetch_settings() {
             tracing::warn!(%error, "cannot load the settings of the cluster; retrying");
         }
@@ -285,7 +287,8 @@ impl ClusterService {
             }
         };
         mount.inspect(|mount| mount.fs.end_startup());
-        let (role, cluster) = (role.as_str(), &node.options.url.name);
+        let role = role.as_str();
+        let cluster = &node.options.url.name;
         let is_unserved =
             node.options.store.is_none() && stores::backend_of(&node.view(), &node.id).is_some();
         let warning = if is_unserved {

@@ -123,7 +123,8 @@ impl FromStr for ClusterUrl {
             peer: None,
             lease: DEFAULT_LEASE,
         };
-        let (mut cert, mut key) = (None, None);
+        let mut cert = None;
+        let mut key = None;
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
             match &*name {
                 "ca" => url.ca = Some(absolute("ca", &value)?),

@@ -50,7 +50,8 @@ impl Workers {
 #[async_trait]
 impl Peers for Workers {
     async fn block(&self, id: &Cid) -> Option<Bytes> {
-        let (view, mut peers) = (self.node.view(), self.node.candidates());
+        let view = self.node.view();
+        let mut peers = self.node.candidates();
         fastrand::shuffle(&mut peers);
         peers.sort_by_key(|peer| !view.is_led_by(&peer.id));
         peers.truncate(BLOCK_SOURCES);
@@ -74,7 +75,8 @@ impl Peers for Workers {
             let Ok(permit) = Arc::clone(&peer.record_permits).try_acquire_owned() else { continue };
             let is_expected = !peer.is_failing.load(Ordering::Acquire);
             by_record.entry(sequence).or_default().reachable += usize::from(is_expected);
-            let (copies, record) = (Arc::clone(&self.copies), record.clone());
+            let copies = Arc::clone(&self.copies);
+            let record = record.clone();
             self.node.bridge.spawn(async move {
                 let stored = peer.store_record(record, RECORD_TIMEOUT).await;
                 drop(permit);

@@ -93,7 +93,8 @@ pub struct Model {
 impl Model {
     /// Creates a model with one mounted volume that holds a file, and a backup of everything.
     pub fn new(seed: u64, is_encrypted: bool) -> Self {
-        let (mut site, mut random) = (Site::new(is_encrypted), fastrand::Rng::with_seed(seed));
+        let mut site = Site::new(is_encrypted);
+        let mut random = fastrand::Rng::with_seed(seed);
         let options = CreateOptions {
             backends: (0..BACKENDS).map(|backend| site.url(backend)).collect(),
             policy: random.choice(POLICIES).unwrap().parse().unwrap(),
@@ -146,7 +147,8 @@ impl Model {
         let folder = self.random.usize(..self.folders.len());
         let start = Instant::now();
         let done = action(self, folder);
-        let (step, took) = (self.trace.len(), start.elapsed());
+        let step = self.trace.len();
+        let took = start.elapsed();
         self.trace.push(format!("{step:2}. folder {folder}: {done} ({took:.0?})"));
         self.violation.take().map_or(Ok(()), Err)?;
         for folder in 0..self.folders.len() {
@@ -177,7 +179,8 @@ impl Model {
         let Folder { volume: Some(volume), informed: true, .. } = &self.folders[folder] else {
             return Ok(());
         };
-        let (status, tree) = (status_json(volume), site::tree(volume));
+        let status = status_json(volume);
+        let tree = site::tree(volume);
         let mut sources = Vec::new();
         for backend in (0..BACKENDS).filter(|backend| !self.site.revoked.contains(backend)) {
             let rows = status["safety"]["backends"].as_array().unwrap();
@@ -226,7 +229,8 @@ impl Model {
     }
 
     fn recover_from(&mut self, backend: usize) -> Result<PathBuf> {
-        let (dir, from) = (self.site.new_volume_folder(), self.site.url(backend));
+        let dir = self.site.new_volume_folder();
+        let from = self.site.url(backend);
         let options = RecoverOptions { from, volume_id: None, local: LocalChange::default() };
         Ok(Volume::recover(&dir, &options).map(|_| dir)?)
     }
@@ -497,7 +501,8 @@ impl Drop for Model {
 /// Lets the repairs that can be done finish, and writes the checkpoint that records them.
 fn settle(volume: &Volume) {
     volume.vfs.write.sealer.seal_closed_files();
-    let (start, pause) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pause = Shutdown::default();
     while !volume.replicator.is_idle() && start.elapsed() < SETTLE_DEADLINE {
         assert!(!pause.wait(Duration::from_millis(2)));
     }

@@ -33,8 +33,10 @@ fn acknowledged_files_survive_operator_actions_on_encrypted_backends() {
 }
 
 fn run_seeds(seeds: u64, is_encrypted: bool) {
-    let (first, count) = (variable("CAIRN_SEED", 1), variable("CAIRN_SEEDS", seeds));
-    let (next, drills) = (AtomicU64::new(first), AtomicU64::new(0));
+    let first = variable("CAIRN_SEED", 1);
+    let count = variable("CAIRN_SEEDS", seeds);
+    let next = AtomicU64::new(first);
+    let drills = AtomicU64::new(0);
     // A seed mostly waits for its volumes' threads.
     let workers = variable("CAIRN_WORKERS", 2);
     std::thread::scope(|scope| {

@@ -100,7 +100,8 @@ impl Site {
     }
 
     pub fn restore(&mut self, backend: usize, backup: &Path) {
-        let (copy, location) = (self.back_up(backup), self.location(backend));
+        let copy = self.back_up(backup);
+        let location = self.location(backend);
         fs::rename(&location, self.new_folder()).unwrap();
         fs::rename(copy, location).unwrap();
     }
@@ -137,7 +138,8 @@ impl Site {
 /// Searches an encrypted backend as a machine that has never seen it would.
 fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bool {
     static BRIDGE: LazyLock<Bridge> = LazyLock::new(|| Bridge::start(1).unwrap());
-    let (scratch, bridge) = (tempfile::tempdir().unwrap(), &*BRIDGE);
+    let scratch = tempfile::tempdir().unwrap();
+    let bridge = &*BRIDGE;
     let keys = KeyStore::of_volume(scratch.path());
     keys.import(keyring, Evidence::default()).unwrap();
     let spec =
@@ -147,8 +149,8 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
         bridge.block_on(backend.get(&cid::of_raw(wanted), None)).is_ok_and(|data| data == wanted)
     };
     let has_patch = |path: PathBuf| {
-        let (cipher, segment) =
-            (backend.journal().unwrap().cipher().unwrap(), fs::read(path).unwrap_or_default());
+        let cipher = backend.journal().unwrap().cipher().unwrap();
+        let segment = fs::read(path).unwrap_or_default();
         let mut rest = &segment[..];
         let mut envelopes = std::iter::from_fn(|| {
             let (records, len) = cipher.decrypt(rest)?;
@@ -187,7 +189,8 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         let copied = if source.is_dir() {
             copy_tree(&source, &target)
         } else {

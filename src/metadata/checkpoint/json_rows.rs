@@ -29,7 +29,8 @@ fn write_line(
     put: bool,
     cells: &[Cell<'_>],
 ) -> std::io::Result<()> {
-    let (name, op) = (table.name(), if put { "put" } else { "delete" });
+    let name = table.name();
+    let op = if put { "put" } else { "delete" };
     write!(out, r#"{{"table":"{name}","op":"{op}","{name}":"#)?;
     let mut separator = '{';
     for ((column, _), cell) in table.columns().iter().zip(cells) {

@@ -392,7 +392,8 @@ impl DeltaWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn create(path: PathBuf, sequence: u64) -> Result<Self> {
         let target = OutputFile::create(path, delta_schema(), None, sequence)?;
-        let (names, ops) = (StringBuilder::new(), StringBuilder::new());
+        let names = StringBuilder::new();
+        let ops = StringBuilder::new();
         let table = |table| (ColumnBuffer::new(table), NullBufferBuilder::new(BATCH_ROWS));
         let tables = Table::ALL.map(table).into();
         Ok(Self { target: Some(target), encoder: None, names, ops, tables, buffered: 0, rows: 0 })

@@ -213,8 +213,8 @@ impl Engine for EmbeddedEngine {
     fn begin(&self) -> Result<Box<dyn Transaction + '_>> {
         let (running, view) = self.conflicts.begin(|| self.tree.view());
         // Sized for the writes and reads of a create or a rename.
-        let (writes, keys) =
-            (VersionedRows::with_capacity(1000, 14), VersionedRows::with_capacity(256, 7));
+        let writes = VersionedRows::with_capacity(1000, 14);
+        let keys = VersionedRows::with_capacity(256, 7);
         let reads = Mutex::new(ReadSet { keys, ranges: Vec::new() });
         Ok(Box::new(EmbeddedTransaction { engine: self, running, view, writes, reads }))
     }

@@ -89,7 +89,8 @@ pub(super) struct PageBuilder {
 
 impl PageBuilder {
     pub fn new(query: &EventQuery) -> Self {
-        let (from_start, limit) = (query.after.is_some(), query.limit());
+        let from_start = query.after.is_some();
+        let limit = query.limit();
         Self { from_start, limit, events: VecDeque::new(), more: false }
     }
 

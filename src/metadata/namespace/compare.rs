@@ -41,7 +41,8 @@ impl TreeNode {
 
     /// Compares the type and the data. The entries of directories are not examined.
     pub fn has_content_of(&self, other: &Self) -> bool {
-        let (a, b) = (&self.inode, &other.inode);
+        let a = &self.inode;
+        let b = &other.inode;
         (a.kind, &a.target, a.rdev) == (b.kind, &b.target, b.rdev)
             && (self.is_directory() || a.content == b.content)
     }
@@ -49,7 +50,8 @@ impl TreeNode {
     /// Compares mode, owner, extended attributes, policy rule and, except for a directory,
     /// modification time.
     pub fn has_attributes_of(&self, other: &Self) -> bool {
-        let (a, b) = (&self.inode, &other.inode);
+        let a = &self.inode;
+        let b = &other.inode;
         (a.mode, a.uid, a.gid, &self.xattrs) == (b.mode, b.uid, b.gid, &other.xattrs)
             && a.policy == b.policy
             && (self.is_directory() || a.mtime == b.mtime)
@@ -132,7 +134,8 @@ impl<'v> Comparison<'v> {
 
     /// Continues with the entries of the last step. A side that is not a directory has none.
     pub fn enter(&mut self, pair: Pair) {
-        let (old, new) = (Entries::new(pair.old.as_ref()), Entries::new(pair.new.as_ref()));
+        let old = Entries::new(pair.old.as_ref());
+        let new = Entries::new(pair.new.as_ref());
         self.open.push(OpenDirectory { pair, old, new });
     }
 

@@ -143,7 +143,8 @@ impl PathFinder {
         mut wanted: HashMap<Cid, u64>,
         limit: usize,
     ) -> Result<HashMap<Ino, HashMap<Ino, Cid>>> {
-        let (mut found, mut scanned) = (HashMap::<_, HashMap<_, _>>::new(), 0);
+        let mut found = HashMap::<_, HashMap<_, _>>::new();
+        let mut scanned = 0;
         if wanted.is_empty() {
             return Ok(found);
         }

@@ -55,10 +55,12 @@ fn uncommitted_writes_are_isolated() {
 #[test]
 fn bulk_commit_is_atomic_and_last_write_wins() {
     engines(|engine| {
-        let (mut random, mut model) = (fastrand::Rng::with_seed(27), BTreeMap::new());
+        let mut random = fastrand::Rng::with_seed(27);
+        let mut model = BTreeMap::new();
         for count in [0, 1, 20_000, 300, 5000] {
             let now = || rows(engine.snapshot().unwrap().as_ref(), b"a", b"z");
-            let (before, mut tx) = (now(), engine.begin_bulk().unwrap());
+            let before = now();
+            let mut tx = engine.begin_bulk().unwrap();
             for _ in 0..count {
                 let mut key = vec![random.u8(b'a'..b'd')];
                 key.extend((0..random.u8(..6)).map(|_| random.u8(..4)));
@@ -233,7 +235,8 @@ fn write_skew_over_ranges_is_impossible() {
             let won = AtomicU64::new(0);
             thread::scope(|scope| {
                 for me in 0..3u8 {
-                    let (barrier, won) = (&barrier, &won);
+                    let barrier = &barrier;
+                    let won = &won;
                     scope.spawn(move || {
                         let mut tx = engine.begin().unwrap();
                         let empty =

@@ -87,7 +87,8 @@ impl Model {
     }
 
     fn add(&mut self, ino: Ino, kind: FileKind) {
-        let (entries, xattrs) = (BTreeMap::new(), BTreeMap::new());
+        let entries = BTreeMap::new();
+        let xattrs = BTreeMap::new();
         let new = Node {
             kind,
             entries,
@@ -197,7 +198,8 @@ impl Model {
 
     /// Returns the quotas at and above a directory.
     fn chain(&self, directory: Ino) -> Vec<Ino> {
-        let (mut at, mut chain) = (directory, Vec::new());
+        let mut at = directory;
+        let mut chain = Vec::new();
         loop {
             if self.quotas.contains_key(&at) {
                 chain.push(at);
@@ -263,7 +265,8 @@ impl Model {
     ) -> ModelResult<()> {
         let mut added: Vec<_> = left.map(|dir| (self.chain(dir), 0, 1)).into_iter().collect();
         for (ino, from, to) in moves {
-            let (old, new) = (self.chain(*from), self.chain(*to));
+            let old = self.chain(*from);
+            let new = self.chain(*to);
             if old == new {
                 continue;
             }
@@ -398,7 +401,8 @@ fn run(tree: &Namespace, ops: &[Op]) {
     let mut again = Rows::default();
     again.take(&recovered, false);
     assert_eq!(again, whole);
-    let (mut lost, mut found) = (tree.stats(), recovered.stats());
+    let mut lost = tree.stats();
+    let mut found = recovered.stats();
     (lost.queued, found.queued) = (0, 0);
     // `newest` still includes the check times of deleted replicas.
     let known = std::mem::take(&mut lost.newest);
@@ -414,7 +418,8 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
     let text = |n: u8| name(["a", "b", "c", "dd"][usize::from(n) % 4]);
     match *op {
         Op::Create(dir, text_of, kind) => {
-            let (dir, text) = (pick(dir), text(text_of));
+            let dir = pick(dir);
+            let text = text(text_of);
             let kind =
                 [FileKind::File, FileKind::Directory, FileKind::Symlink][usize::from(kind) % 3];
             let said = model.open_folder(dir).and_then(|()| match model.find(dir, &text) {
@@ -431,7 +436,9 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             model.add(made.ino, FileKind::File);
         }
         Op::Link(ino, dir, text_of) => {
-            let (ino, dir, text) = (pick(ino), pick(dir), text(text_of));
+            let ino = pick(ino);
+            let dir = pick(dir);
+            let text = text(text_of);
             let said = match model.nodes.get(&ino) {
                 None => Err(MetadataError::NotFound),
                 Some(node) if node.kind == FileKind::Directory => {
@@ -441,7 +448,8 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                     if model.find(dir, &text).is_some() {
                         return Err(MetadataError::Exists);
                     }
-                    let (old, new) = (model.counted_by(tree, ino), model.chain(dir));
+                    let old = model.counted_by(tree, ino);
+                    let new = model.chain(dir);
                     let bytes = node.size.cast_signed() + node.staged;
                     match (model.is_gone(ino), old == new) {
                         (_, true) => Ok(()),
@@ -456,7 +464,8 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             }
         }
         Op::Unlink(dir, text_of) => {
-            let (dir, text) = (pick(dir), text(text_of));
+            let dir = pick(dir);
+            let text = text(text_of);
             let said = model.folder(dir).and_then(|()| match model.find(dir, &text) {
                 None => Err(MetadataError::NotFound),
                 Some(existing) if model.is_directory(existing) => {
@@ -472,7 +481,8 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             }
         }
         Op::Rmdir(dir, text_of) => {
-            let (dir, text) = (pick(dir), text(text_of));
+            let dir = pick(dir);
+            let text = text(text_of);
             let said = model.folder(dir).and_then(|()| match model.find(dir, &text) {
                 None => Err(MetadataError::NotFound),
                 Some(existing) if !model.is_directory(existing) => {
@@ -491,7 +501,10 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             }
         }
         Op::Rename((from, old), (to, new), mode) => {
-            let (from, to, old, new) = (pick(from), pick(to), text(old), text(new));
+            let from = pick(from);
+            let to = pick(to);
+            let old = text(old);
+            let new = text(new);
             let whiteout = RenameMode::Whiteout { uid: 5, gid: 6 };
             let modes =
                 [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange, whiteout];
@@ -536,7 +549,8 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             }
         }
         Op::SetXattr(ino, key, value) => {
-            let (ino, key) = (pick(ino), vec![b'x', key % 3]);
+            let ino = pick(ino);
+            let key = vec![b'x', key % 3];
             let said = model.nodes.get(&ino).map(|_| ()).ok_or(MetadataError::NotFound);
             let got = tree.set_xattr(ino, &key, &[value], (false, false), now);
             if same(got, said, op).is_some() {
@@ -544,7 +558,8 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             }
         }
         Op::RemoveXattr(ino, key) => {
-            let (ino, key) = (pick(ino), vec![b'x', key % 3]);
+            let ino = pick(ino);
+            let key = vec![b'x', key % 3];
             let said = match model.nodes.get(&ino) {
                 None => Err(MetadataError::NotFound),
                 Some(node) if node.xattrs.contains_key(&key) => Ok(()),
@@ -705,7 +720,9 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
 
 /// Checks that a base read during concurrent changes, plus those changes, equals the final tree.
 fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
-    let (mut model, mut replica, mut whole) = (Model::new(), Rows::default(), Rows::default());
+    let mut model = Model::new();
+    let mut replica = Rows::default();
+    let mut whole = Rows::default();
     let mut steps = ops.iter().filter(|op| !matches!(op, Op::Delta)).zip(10..);
     let mut apply_next = |count| {
         for (op, step) in steps.by_ref().take(count) {
@@ -738,7 +755,8 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
 
 /// Lists a directory page by page.
 fn listing(tree: &Namespace, ino: Ino, limit: usize) -> BTreeMap<Name, Ino> {
-    let (mut after, mut found) = (0, BTreeMap::new());
+    let mut after = 0;
+    let mut found = BTreeMap::new();
     loop {
         let page = tree.read_directory(ino, after, limit).unwrap();
         for (name, dentry) in page.entries {

@@ -146,7 +146,8 @@ fn format_4_upgrade_builds_indexes() {
 fn format_9_upgrade_adds_missing_data() {
     let tree = tree_over(Arc::new(MemoryEngine::default()));
     sample(&tree);
-    let (wanted, stats) = (keys_of(&tree, keys::SORTED), tree.stats());
+    let wanted = keys_of(&tree, keys::SORTED);
+    let stats = tree.stats();
     let mut tx = tree.engine().begin().unwrap();
     wanted.iter().for_each(|key| tx.delete(key));
     tx.put(keys::FORMAT, &encode(&9u32));
@@ -183,7 +184,8 @@ fn listed(
     (limit, most): (usize, usize),
     wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
 ) -> Vec<Cid> {
-    let (mut after, mut found) = (None, Vec::new());
+    let mut after = None;
+    let mut found = Vec::new();
     loop {
         let page = tree.pins_page(order, after.as_deref(), (limit, most), wanted).unwrap();
         assert!(page.pins.len() <= limit && page.examined <= most, "{page:?}");
@@ -222,7 +224,8 @@ fn listing_is_independent_of_page_size() {
         let mut alike = [root("new"), root("short")];
         alike.sort_by_key(Cid::to_bytes);
         assert_eq!(waiting, [root("gone"), alike[0], alike[1], root("many")]);
-        let (mut after, mut worked_on) = (None, Vec::new());
+        let mut after = None;
+        let mut worked_on = Vec::new();
         while let Some((key, _)) = tree.waiting_page(after.as_deref()).unwrap().first().cloned() {
             assert!(PinOrder::Waiting.has(&key));
             worked_on.push(key.clone());
@@ -299,7 +302,8 @@ fn copy_counts_match_full_scan() {
         let seed = crate::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);
-        let (mut files, mut now) = (Vec::new(), 10);
+        let mut files = Vec::new();
+        let mut now = 10;
         let mut trusted = [at(0), at(0), at(0)];
         let states = [
             CopyState::Claimed,
@@ -450,7 +454,8 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
     tree.load_rows(&mut rows).unwrap();
     let early: Vec<Cid> = (0..500).map(root).collect();
     tree.update_contents(&early, &mut |_, _, row| *row = Some(QueueRecord::new(at(1)))).unwrap();
-    let (mut judged, mut waited) = (0, 0);
+    let mut judged = 0;
+    let mut waited = 0;
     let count = tree.update_loaded_contents(&mut |_, record, row| {
         judged += 1;
         waited += usize::from(row.replace(QueueRecord::new(at(2))).is_some());

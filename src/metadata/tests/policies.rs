@@ -40,9 +40,13 @@ fn only_cross_policy_rename_leaves_walk_after_crash() {
         let make = |text: &str| {
             tree.create(Ino::ROOT, &name(text), &node(FileKind::Directory)).unwrap().ino
         };
-        let (to, one, other) = (make("to"), make("one"), make("other"));
+        let to = make("to");
+        let one = make("one");
+        let other = make("other");
         let into = |text: &str, walk| {
-            let (from, to, mode) = (name(text), (to, name(text)), RenameMode::Replace);
+            let from = name(text);
+            let to = (to, name(text));
+            let mode = RenameMode::Replace;
             tree.rename_and_walk((Ino::ROOT, &from), (to.0, &to.1), mode, at(5), walk).unwrap();
         };
         into("one", true);

@@ -101,7 +101,8 @@ fn rejected_file_commit_reports_cause_and_rolls_back() {
         let (top, _, file) = small_tree(tree);
         let bytes = QuotaLimits { bytes: Some(9), inodes: None };
         tree.set_quota(top, bytes, at(1), &mut || Ok(())).unwrap();
-        let (stats, row) = (tree.stats(), tree.inode(file).unwrap());
+        let stats = tree.stats();
+        let row = tree.inode(file).unwrap();
         let refused = tree.commit_contents(&[commit(file, 0, 1)]).unwrap_err();
         assert!(matches!(refused, MetadataError::QuotaExceeded(full) if full == top), "{refused}");
         assert_eq!((tree.stats(), tree.inode(file).unwrap()), (stats, row));

@@ -167,7 +167,8 @@ fn fsck_recounts_wrong_quota_usage() {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         make(tree, top, "file", FileKind::File);
         set(tree, top, limits(0, 2));
-        let (key, lone) = (keys::number(keys::USAGE, top.0), keys::number(keys::USAGE, 77));
+        let key = keys::number(keys::USAGE, top.0);
+        let lone = keys::number(keys::USAGE, 77);
         let mut tx = tree.engine().begin().unwrap();
         tx.put(&key, &encode(&UsageRecord { bytes: 9, inodes: 7, counted: true }));
         tx.put(&lone, &encode(&UsageRecord { bytes: 9, inodes: 7, counted: true }));

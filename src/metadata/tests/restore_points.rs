@@ -17,8 +17,8 @@ use crate::types::{Cid, FileKind, Ino, cid};
 type Listing = BTreeMap<String, (u32, Option<Cid>, Vec<(Vec<u8>, Vec<u8>)>)>;
 
 fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
-    let (mut walk, mut all) =
-        (Comparison::new((view, Some(top)), (view, None)).unwrap(), Listing::new());
+    let mut walk = Comparison::new((view, Some(top)), (view, None)).unwrap();
+    let mut all = Listing::new();
     while let Some(step) = walk.step().unwrap() {
         let Compared::Entry(pair) = step else { continue };
         let names: Vec<_> =
@@ -68,7 +68,8 @@ fn remove(tree: &Namespace, parent: Ino, text: &str) -> Result<(), MetadataError
 }
 
 fn versions(tree: &Namespace) -> usize {
-    let (start, mut count) = (b"X\0\0\0\0\0\0\0\0v", 0);
+    let start = b"X\0\0\0\0\0\0\0\0v";
+    let mut count = 0;
     let mut visit = |_: &[u8], _: &[u8]| {
         count += 1;
         std::ops::ControlFlow::Continue(())
@@ -93,7 +94,8 @@ fn recovered(tree: &Namespace) -> Namespace {
 /// Makes one random change. Many are refused, as for a name that exists.
 fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
     let mut place = || {
-        let (mut parent, mut text) = (Ino::ROOT, rng.choice(["a", "ab", "b", "c"]).unwrap());
+        let mut parent = Ino::ROOT;
+        let mut text = rng.choice(["a", "ab", "b", "c"]).unwrap();
         while let Ok(entry) = tree.lookup(parent, &name(text))
             && entry.kind == FileKind::Directory
             && rng.u8(..4) > 0
@@ -102,8 +104,10 @@ fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
         }
         (parent, text)
     };
-    let ((parent, text), (other, other_text)) = (place(), place());
-    let (entry, other_name) = (name(text), name(other_text));
+    let (parent, text) = place();
+    let (other, other_text) = place();
+    let entry = name(text);
+    let other_name = name(other_text);
     let Ok(found) = tree.lookup(parent, &entry) else {
         match rng.u8(..3) {
             0 => drop(tree.create(parent, &entry, &node(FileKind::Directory)).unwrap()),
@@ -135,7 +139,8 @@ fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
 
 /// Asserts that exactly the contents of the files and of the pinned points are referenced.
 fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
-    let (points, now) = (tree.db.restore_points(), current(tree));
+    let points = tree.db.restore_points();
+    let now = current(tree);
     let pinned =
         points.all.iter().filter(|point| point.is_pinned()).map(|point| &expected[&point.number]);
     let wanted: BTreeSet<Cid> =
@@ -151,7 +156,8 @@ fn every_point_keeps_its_tree_through_random_changes() {
         .map_or(crate::runtime::test_size(5, 12), |cases| cases.parse().unwrap());
     for seed in (0..rounds).map(|round| test_seed().wrapping_add(round)) {
         println!("seed {seed}");
-        let (mut rng, mut expected) = (fastrand::Rng::with_seed(seed), BTreeMap::new());
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut expected = BTreeMap::new();
         let mut tree = tree_over(Arc::new(MemoryEngine::default()));
         for _ in 0..60 {
             (0..rng.u8(..12)).for_each(|_| change(&tree, &mut rng));
@@ -214,7 +220,8 @@ fn points_cost_only_what_changed() {
 #[test]
 fn pinned_version_keeps_its_place_in_the_replication_queue() {
     on_both(|tree| {
-        let (root, ino) = (cid::of_raw(&[1]), file(tree, Ino::ROOT, "f", 1));
+        let root = cid::of_raw(&[1]);
+        let ino = file(tree, Ino::ROOT, "f", 1);
         let queued = tree.queue_row(&root).unwrap();
         point(tree, Some("s"));
         write(tree, ino, 2);
@@ -239,7 +246,9 @@ fn large_directory_is_restored_in_order_without_lost_files() {
                 .map(|entry| entry.0)
                 .collect()
         };
-        let (number, before, mut order) = (point(tree, None), current(tree), names(directory));
+        let number = point(tree, None);
+        let before = current(tree);
+        let mut order = names(directory);
         for n in (0..1500).filter(|n| n % 5 != 0) {
             remove(tree, directory, &n.to_string()).unwrap();
             file(tree, directory, &format!("{n}.locked"), 2);

@@ -60,7 +60,8 @@ fn event(n: i64) -> EventRecord {
 
 /// Returns the rows and event numbers of the next delta, and its token.
 fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
-    let (mut rows, mut events) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut events = Vec::new();
     let token = tree.snapshot_rows(true, &mut |change| {
         match change {
             Change::Event(number, _) => events.push(number),
@@ -74,7 +75,8 @@ fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
 #[test]
 fn content_commit_enqueues_replication_atomically() {
     on_both(|tree| {
-        let (a, b) = (file(tree, "a"), file(tree, "b"));
+        let a = file(tree, "a");
+        let b = file(tree, "b");
         assert_eq!(tree.commit_contents(&[commit(a, 0, 1), commit(b, 0, 1)]).unwrap(), [true; 2]);
         let root = cid::of_raw(&[1]);
         assert_eq!(tree.content(&root).unwrap().unwrap().refs, 2);
@@ -94,7 +96,8 @@ fn content_commit_enqueues_replication_atomically() {
 #[test]
 fn rewriting_content_restores_lost_local_copy() {
     on_both(|tree| {
-        let (a, b) = (file(tree, "a"), file(tree, "b"));
+        let a = file(tree, "a");
+        let b = file(tree, "b");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
         let root = cid::of_raw(&[1]);
         let lose = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| {
@@ -148,7 +151,8 @@ fn staged(pages: &[(u64, u8)]) -> StagedRecord {
 #[test]
 fn staged_pages_are_updated_and_cleared_on_commit() {
     on_both(|tree| {
-        let (a, b) = (file(tree, "a"), file(tree, "b"));
+        let a = file(tree, "a");
+        let b = file(tree, "b");
         tree.put_staged(b, &staged(&[(7, 7)])).unwrap();
         tree.put_staged(a, &staged(&[(0, 1), (300, 2)])).unwrap();
         tree.put_staged_pages(a, &staged(&[(300, 3), (2, 4)])).unwrap();

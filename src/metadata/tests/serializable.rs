@@ -86,7 +86,8 @@ impl Open<'_> {
         let step = match random.u8(..10) {
             0..4 => Step::Getter(key, self.tx.get(&key).unwrap()),
             4..6 => {
-                let (end, most) = ([key[0], random.u8(..=NUMBERS)], random.usize(1..4));
+                let end = [key[0], random.u8(..=NUMBERS)];
+                let most = random.usize(1..4);
                 Step::Scan((key, end, most), scan(self.tx.as_ref(), key, end, most))
             }
             6..9 => {
@@ -125,10 +126,12 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut model = Map::new();
     let mut commits: Vec<BTreeSet<Key>> = Vec::new();
-    let (mut open, mut conflicts): (Vec<Open<'_>>, usize) = (Vec::new(), 0);
+    let mut open: Vec<Open<'_>> = Vec::new();
+    let mut conflicts: usize = 0;
     for value in 0..1000 {
         if open.len() < 4 && random.u8(..4) == 0 {
-            let (tx, base) = (engine.begin().unwrap(), model.clone());
+            let tx = engine.begin().unwrap();
+            let base = model.clone();
             open.push(Open { tx, base, began: commits.len(), steps: Vec::new() });
         }
         if open.is_empty() {
@@ -202,7 +205,8 @@ fn list(value: &[u8]) -> Vec<u32> {
 fn append(engine: &dyn Engine, first: u32, random: &mut fastrand::Rng) -> Vec<(u32, Seen)> {
     let mut done = Vec::new();
     for id in first..first + 300 {
-        let (mut tx, mut seen) = (engine.begin().unwrap(), Seen::default());
+        let mut tx = engine.begin().unwrap();
+        let mut seen = Seen::default();
         for _ in 0..random.u8(1..5) {
             let key = some_key(random);
             match random.u8(..4) {

@@ -62,7 +62,8 @@ fn cookies_are_unique_and_stable_across_rename() {
         tree.unlink(Ino::ROOT, &name("b"), at(2)).unwrap();
         make(tree, Ino::ROOT, "c", FILE);
         assert_eq!(tree.lookup(Ino::ROOT, &name("c")).unwrap().cookie, 18);
-        let (old, new) = (name("a"), name("z"));
+        let old = name("a");
+        let new = name("z");
         tree.rename((Ino::ROOT, &old), (Ino::ROOT, &new), RenameMode::Replace, at(3)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &new).unwrap().cookie, 16);
         // Renaming over an existing name keeps that name's cookie.
@@ -91,7 +92,9 @@ fn listing_returns_stable_entries_once() {
             make(tree, Ino::ROOT, &format!("stays{n}"), FILE);
             make(tree, Ino::ROOT, &format!("goes{n}"), FILE);
         }
-        let (mut after, mut stayed, mut page) = (0, Vec::new(), 0);
+        let mut after = 0;
+        let mut stayed = Vec::new();
+        let mut page = 0;
         loop {
             let listed = tree.read_directory(Ino::ROOT, after, 3).unwrap();
             for (name, dentry) in &listed.entries {
@@ -143,7 +146,8 @@ fn links_and_subdirectories_are_limited_to_65000() {
         let made = tree.create(full, &name("sub"), &node(DIRECTORY));
         assert!(matches!(made, Err(MetadataError::TooManyLinks(ino)) if ino == full));
         make(tree, Ino::ROOT, "moved", DIRECTORY);
-        let (old, new) = (name("moved"), name("sub"));
+        let old = name("moved");
+        let new = name("sub");
         let moved = tree.rename((Ino::ROOT, &old), (full, &new), RenameMode::Replace, at(2));
         assert!(matches!(moved, Err(MetadataError::TooManyLinks(ino)) if ino == full));
         make(tree, full, "file", FILE);
@@ -228,10 +232,13 @@ fn concurrent_directory_updates_keep_counters_exact() {
 fn concurrent_renames_never_form_cycle() {
     on_both(|tree| {
         for round in 0..20 {
-            let (a, b) = (format!("a{round}"), format!("b{round}"));
-            let (a_ino, b_ino) =
-                (make(tree, Ino::ROOT, &a, DIRECTORY), make(tree, Ino::ROOT, &b, DIRECTORY));
-            let (a, b, inner) = (name(&a), name(&b), name("in"));
+            let a = format!("a{round}");
+            let b = format!("b{round}");
+            let a_ino = make(tree, Ino::ROOT, &a, DIRECTORY);
+            let b_ino = make(tree, Ino::ROOT, &b, DIRECTORY);
+            let a = name(&a);
+            let b = name(&b);
+            let inner = name("in");
             let moved = thread::scope(|scope| {
                 let first = scope.spawn(|| {
                     tree.rename((Ino::ROOT, &a), (b_ino, &inner), RenameMode::Replace, at(2))

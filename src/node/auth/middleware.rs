@@ -38,7 +38,8 @@ impl Authenticator {
     /// Creates the rules for a storage node. Blocks have no permissions, so other users need a
     /// token unless `insecure` is set.
     pub fn for_store(store: Uuid, tokens: Option<Tokens>, insecure: bool) -> Arc<Self> {
-        let (tokens, store) = (RwLock::new(tokens), Some(store));
+        let tokens = RwLock::new(tokens);
+        let store = Some(store);
         Arc::new(Self {
             tokens,
             anonymous_role: Role::Admin,
@@ -78,7 +79,8 @@ async fn guard(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let (is_owner, has_tokens) = (is_from_owner(&request), auth.tokens.read().is_some());
+    let is_owner = is_from_owner(&request);
+    let has_tokens = auth.tokens.read().is_some();
     let mut response = match auth.role_of(request.headers()) {
         _ if request.uri().path() == "/health" => next.run(request).await,
         Some(_) if auth.owner_only && !has_tokens && !is_owner => {

@@ -73,7 +73,8 @@ fn identify(stream: &TcpStream) -> io::Result<Peer> {
 
 /// Returns the uid that owns the open local socket connected from `source` to `destination`.
 fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Option<u32>> {
-    let (from, to) = (source.ip().to_canonical(), destination.ip().to_canonical());
+    let from = source.ip().to_canonical();
+    let to = destination.ip().to_canonical();
     if !from.is_loopback() && from != to {
         return Ok(None);
     }
@@ -96,7 +97,8 @@ fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Optio
     request.extend([0; 4]); // any interface
     request.extend([0xff; 8]); // no cookie
 
-    let (kind, protocol) = (SocketType::DGRAM, Some(netlink::SOCK_DIAG));
+    let kind = SocketType::DGRAM;
+    let protocol = Some(netlink::SOCK_DIAG);
     let socket =
         rustix::net::socket_with(AddressFamily::NETLINK, kind, SocketFlags::CLOEXEC, protocol)?;
     // The kernel queues its response before `send` returns.

@@ -59,7 +59,8 @@ async fn write(
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
     let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
-    let (mut out, mut seen) = (Vec::new(), HashSet::new());
+    let mut out = Vec::new();
+    let mut seen = HashSet::new();
     let mut stream = CarStream::start(&mut out, &[root]).map_err(failed)?;
     for (id, data) in &path.parents {
         if inline_block(id).is_none() && seen.insert(*id) {

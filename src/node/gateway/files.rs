@@ -59,7 +59,8 @@ async fn find(
     {
         return Ok(found);
     }
-    let (at, all) = (path.to_vec(), Arc::clone(tree));
+    let at = path.to_vec();
+    let all = Arc::clone(tree);
     run_blocking(move || {
         let found = all.find(&at)?;
         let is_small = reads && !found.is_directory && found.size <= CHUNK_BYTES as u64;
@@ -136,7 +137,8 @@ pub(super) async fn get(
     if is_not_modified(&headers, &tag, Some(found.modified)) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
-    let (len, modified) = (found.size, found.modified);
+    let len = found.size;
+    let modified = found.modified;
     // The file may have changed between the lookup and the read.
     let small = small.filter(|data| data.len() as u64 == len);
     let mut response = if let Some(data) = small {
@@ -160,7 +162,8 @@ fn read_some(
     range: Range<u64>,
     many: usize,
 ) -> (Vec<Bytes>, Option<BackendError>) {
-    let (mut at, mut pieces) = (range.start, Vec::with_capacity(many));
+    let mut at = range.start;
+    let mut pieces = Vec::with_capacity(many);
     while at < range.end && pieces.len() < many {
         match file.read(at, CHUNK_BYTES.min((range.end - at) as usize)) {
             // The file was truncated concurrently, so abort the response.
@@ -183,12 +186,14 @@ fn read_some(
 fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Bytes, BackendError>> {
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
-        let (mut at, mut many) = (range.start, 1);
+        let mut at = range.start;
+        let mut many = 1;
         while at < range.end {
             // A thread handoff costs as much as reading a chunk, so reads are batched. The first
             // batch is one chunk to keep latency low.
             let Ok(permits) = send.reserve_many(many).await else { break };
-            let (file, end) = (Arc::clone(&file), range.end);
+            let file = Arc::clone(&file);
+            let end = range.end;
             let read = run_blocking(move || Ok(read_some(&*file, at..end, many))).await;
             let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
             at += read.iter().map(|piece| piece.len() as u64).sum::<u64>();

@@ -19,7 +19,8 @@ pub(super) fn range_of(headers: &HeaderMap, len: u64) -> Result<Option<Range<u64
     let Some((first, last)) = text.split(',').next().and_then(|first| first.split_once('-')) else {
         return Ok(None);
     };
-    let (first, last) = (first.trim(), last.trim());
+    let first = first.trim();
+    let last = last.trim();
     let number = |text: &str| text.parse::<u64>().ok();
     let range = match (first.is_empty(), last.is_empty()) {
         (true, true) => return Ok(None),

@@ -45,12 +45,14 @@ impl EntityBytes {
     pub(super) fn of(self, len: u64) -> Option<Range<u64>> {
         let end = i128::from(len);
         let at = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
-        let (from, last) = (at(self.from), self.to.map_or(end - 1, at));
+        let from = at(self.from);
+        let last = self.to.map_or(end - 1, at);
         if from >= end.max(1) || (last < 0 && len > 0) {
             return None;
         }
         let inside = |n: i128| u64::try_from(n.clamp(0, end)).unwrap_or(len);
-        let (from, to) = (inside(from), inside(last + 1));
+        let from = inside(from);
+        let to = inside(last + 1);
         Some(from..to.max(from))
     }
 }

@@ -66,8 +66,8 @@ async fn by_cid(
             return dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await;
         }
         let resolved = resolve(&*source, root, &names).await?;
-        let (roots, is_unixfs) =
-            (resolved.roots.clone(), ipld::is_unixfs(&resolved.cid, &resolved.data));
+        let roots = resolved.roots.clone();
+        let is_unixfs = ipld::is_unixfs(&resolved.cid, &resolved.data);
         let response = match form {
             ResponseFormat::Tar => tar::respond(&source, &resolved, &headers),
             // A file may contain plain JSON or CBOR, but is never an IPLD block of that codec.

@@ -72,8 +72,9 @@ fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
         Node::Symlink { .. } => (EntryType::Symlink, 0o777, 0),
         Node::Directory { .. } | Node::Shard { .. } => (EntryType::Directory, 0o755, 0),
     };
-    let (mut header, metadata, mut records) =
-        (Header::new_gnu(), node.metadata(), Builder::new(Vec::new()));
+    let mut header = Header::new_gnu();
+    let metadata = node.metadata();
+    let mut records = Builder::new(Vec::new());
     header.set_entry_type(kind);
     header.set_mode(metadata.mode.map_or(mode, |mode| mode & 0o777));
     header.set_mtime(metadata.mtime.and_then(|time| time.seconds.try_into().ok()).unwrap_or(0));
@@ -123,7 +124,8 @@ pub(super) fn respond(
     path: &Resolved,
     headers: &HeaderMap,
 ) -> HttpResult {
-    let (id, source) = (path.cid, Arc::clone(source));
+    let id = path.cid;
+    let source = Arc::clone(source);
     let tag = format!("W/\"{id}.x-tar\"");
     if is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());

@@ -57,7 +57,8 @@ pub(super) async fn dag(
         return Ok((not_modified(&tag), vec![root.narrow()]));
     }
     let path = resolve(&**source, root, names).await?;
-    let (id, roots) = (path.cid, path.roots.clone());
+    let id = path.cid;
+    let roots = path.roots.clone();
     let bytes = part.map(|part| bytes_of(part, &id, &path.data)).transpose()?.flatten();
     if bytes.as_ref().is_some_and(Range::is_empty) {
         scope = Scope::Block;

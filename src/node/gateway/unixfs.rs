@@ -117,7 +117,8 @@ pub(super) async fn read(
     let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut left = range.end - range.start;
     // `at` is the file offset of the next node, which is on top of the `next` stack.
-    let (mut at, mut next) = (0, Vec::new());
+    let mut at = 0;
+    let mut next = Vec::new();
     let mut first = Some(top);
     while left > 0 {
         let here = if let Some(top) = first.take() {
@@ -173,7 +174,9 @@ async fn entries_of(
     source: &dyn Source,
     top: Node,
 ) -> Result<(Vec<DirectoryEntry>, bool), BackendError> {
-    let (mut all, mut next, mut shards_read) = (Vec::new(), Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut next = Vec::new();
+    let mut shards_read = 0;
     let mut first = Some(top);
     loop {
         let here = if let Some(top) = first.take() {

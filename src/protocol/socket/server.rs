@@ -44,7 +44,8 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
                 open.fetch_sub(1, Ordering::AcqRel);
                 continue;
             }
-            let (handler, open) = (Arc::clone(&handler), Arc::clone(&open));
+            let handler = Arc::clone(&handler);
+            let open = Arc::clone(&open);
             let counted = Arc::clone(&open);
             let started = Worker::new("cairn-command").run(move || {
                 if let Err(error) = serve_connection(&stream, handler.as_ref()) {

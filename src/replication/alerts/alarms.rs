@@ -492,7 +492,10 @@ mod tests {
             steps in prop::collection::vec((0..900i64, any::<bool>()), 1..200),
         ) {
             let mut limit = RateLimit::new(HOUR);
-            let (mut now, mut holds, mut raised, mut accounted) = (0, false, 0u64, 0u64);
+            let mut now = 0;
+            let mut holds = false;
+            let mut raised = 0u64;
+            let mut accounted = 0u64;
             let mut last_notified = None;
             let mut known = false;
             for (pause, raise) in steps {

@@ -230,7 +230,8 @@ impl Backend for LocalBackend {
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
-        let (name, cid) = (name.to_owned(), *cid);
+        let name = name.to_owned();
+        let cid = *cid;
         self.run(move |this| this.write_name(&name, &cid)).await
     }
 

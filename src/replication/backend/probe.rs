@@ -45,7 +45,8 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
             for (spec, backend) in shared.registry.to_probe(all) {
                 let light = resting && allows_light_probe(&shared, &spec.id);
                 if (all || !light) && under_way.lock().insert(spec.id.clone()) {
-                    let (shared, under_way) = (Arc::clone(&shared), Arc::clone(&under_way));
+                    let shared = Arc::clone(&shared);
+                    let under_way = Arc::clone(&under_way);
                     shared.calls.bridge.clone().spawn(async move {
                         tokio::select! {
                             () = shared.calls.stop.cancelled() => {}
@@ -133,7 +134,8 @@ async fn probe(
 }
 
 async fn reopen(shared: &Shared, spec: &BackendSpec) {
-    let (wanted, dir) = (spec.clone(), shared.options.places_dir.clone());
+    let wanted = spec.clone();
+    let dir = shared.options.places_dir.clone();
     let registry = Arc::clone(&shared.registry);
     let open = move || registry.open(&wanted, dir.as_deref());
     let opened = shared.calls.bridge.spawn_blocking(open).await;

@@ -292,7 +292,8 @@ impl Registry {
         record: BackendRecord,
         backend: Result<Arc<dyn Backend>, BackendError>,
     ) {
-        let (id, now) = (spec.id.clone(), self.clock.now());
+        let id = spec.id.clone();
+        let now = self.clock.now();
         let mut entry = Entry::new(spec.clone(), record.read_only, Arc::clone(&self.gate));
         let mut entries = self.entries.write();
         let mut fleet = self.fleet.write();
@@ -367,9 +368,11 @@ impl Registry {
         by_cost: bool,
     ) -> Vec<ReadSource> {
         let now = self.clock.now();
-        let (entries, fleet) = (self.entries.read(), self.fleet.read());
+        let entries = self.entries.read();
+        let fleet = self.fleet.read();
         let source = |(id, entry): (&'_ BackendId, &Entry)| {
-            let (member, holds) = (fleet.get(id)?, whereabouts.at(id));
+            let member = fleet.get(id)?;
+            let holds = whereabouts.at(id);
             let health = &member.health;
             let place = ReadSource {
                 id: id.clone(),
@@ -588,7 +591,8 @@ impl Registry {
 
     /// Returns the backends to open or probe: every one if `all`, or else those that are not up.
     pub(crate) fn to_probe(&self, all: bool) -> Vec<(BackendSpec, Option<Arc<dyn Backend>>)> {
-        let (entries, fleet) = (self.entries.read(), self.fleet.read());
+        let entries = self.entries.read();
+        let fleet = self.fleet.read();
         let due = entries.iter().filter(|(id, _)| {
             all || fleet.get(id).is_some_and(|member| member.health.state != BackendState::Up)
         });
@@ -752,7 +756,8 @@ impl Registry {
     fn report_change(&self, id: &BackendId, error: &BackendError, unread: bool) {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };
-        let (before, now) = (self.state(id), self.clock.now());
+        let before = self.state(id);
+        let now = self.clock.now();
         {
             let mut fleet = self.fleet.write();
             let is_absent = Condition::Unplugged.is_cause_of(error);

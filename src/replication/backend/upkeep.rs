@@ -16,7 +16,8 @@ pub(crate) struct UpkeepFailures(Mutex<BTreeMap<(BackendId, Topic), (u32, String
 impl UpkeepFailures {
     /// Records the result of a GC pass or a trim. Only the backend's own errors count.
     pub fn note<T>(&self, id: &BackendId, topic: Topic, result: &Result<T, ReplicationError>) {
-        let (mut all, key) = (self.0.lock(), (id.clone(), topic));
+        let mut all = self.0.lock();
+        let key = (id.clone(), topic);
         match result {
             Ok(_) => drop(all.remove(&key)),
             Err(ReplicationError::Backend(error)) => {

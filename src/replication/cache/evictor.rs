@@ -219,7 +219,8 @@ impl Evictor {
     /// Fails on an unreadable node, or on a metadata or store error. Some evictable data may
     /// already have been removed.
     pub fn pass(&self) -> Result<Option<Evicted>> {
-        let (suspended, wanted) = (self.suspended.lock(), self.store.excess()?);
+        let suspended = self.suspended.lock();
+        let wanted = self.store.excess()?;
         if *suspended {
             return Ok(None);
         }
@@ -420,7 +421,8 @@ impl Evictor {
         let mut busy: HashSet<Cid> = machine.lanes().lock().all_in_hand().into_iter().collect();
         let staged = self.shared.namespace.staged()?;
         busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
-        let (mut clean, mut unproven) = (LruHeap::new(ROOTS_MAX), LruHeap::new(VERIFICATIONS_MAX));
+        let mut clean = LruHeap::new(ROOTS_MAX);
+        let mut unproven = LruHeap::new(VERIFICATIONS_MAX);
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
         let kept = KeptPaths::load(&self.shared.namespace)?.roots(&self.shared.namespace)?;
         let is_spared = |root: &Cid| {
@@ -515,7 +517,8 @@ impl Evictor {
                 continue;
             }
 
-            let (bytes, left) = (held.bytes(), wanted - chosen.bytes);
+            let bytes = held.bytes();
+            let left = wanted - chosen.bytes;
             let room = BLOCKS_MAX - chosen.victims.len();
             chosen.roots.insert(*root);
             if held.leaves.len() <= room && (bytes <= left.max(SMALL_CONTENT_BYTES) || whole) {
@@ -540,7 +543,8 @@ impl Evictor {
     /// Returns the local blocks of a pin that are reachable through local nodes.
     fn held(&self, root: &Cid) -> Result<LocalBlocks> {
         let mut held = LocalBlocks::default();
-        let (mut stack, mut seen) = (vec![*root], HashSet::new());
+        let mut stack = vec![*root];
+        let mut seen = HashSet::new();
         while let Some(id) = stack.pop() {
             if inline_block(&id).is_some() || !seen.insert(id) {
                 continue;

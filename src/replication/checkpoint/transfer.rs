@@ -198,7 +198,8 @@ impl Source<'_> {
         first: &str,
         second: &str,
     ) -> Result<(Vec<(String, Cid)>, Vec<(String, Cid)>)> {
-        let (first, second) = (self.backend.names(first), self.backend.names(second));
+        let first = self.backend.names(first);
+        let second = self.backend.names(second);
         self.call(futures_util::future::try_join(first, second))
     }
 

@@ -29,7 +29,8 @@ pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -
     });
     let mut threads = Vec::new();
     for _ in 1..roots.len().min(MAX_CONCURRENT_CONTENTS) {
-        let (batch, shared) = (Arc::clone(&batch), Arc::clone(shared));
+        let batch = Arc::clone(&batch);
+        let shared = Arc::clone(shared);
         match Worker::new("cairn-fetch").spawn(move || batch.fetch_remaining(&shared)) {
             Ok(thread) => threads.push(thread),
             Err(error) => {
@@ -79,7 +80,8 @@ impl Batch {
 /// blocks.
 fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
     let is_stopped = || shared.is_stopped() || cancel.is_cancelled();
-    let (mut count, mut failure) = (0, None);
+    let mut count = 0;
+    let mut failure = None;
     let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.whereabouts(root)?);
     let walked = walk_post_order(
         root,

@@ -520,7 +520,8 @@ impl Fetcher {
     fn repair(&self, place: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
         let bridge = self.calls.bridge.clone();
         let fence = self.registry.ownership();
-        let (events, ReadSource { id, backend, .. }) = (self.events.clone(), place);
+        let events = self.events.clone();
+        let ReadSource { id, backend, .. } = place;
         async move {
             let cid = block.cid;
             match replace(&bridge, (&id, &backend), fence, &block).await {

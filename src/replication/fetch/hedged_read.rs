@@ -74,7 +74,8 @@ async fn request(
         None => None,
     };
     let slot = slot.unwrap_or_else(|| source.downloads.admit_now(wanted.bytes));
-    let (start, busy) = (Instant::now(), source.enter());
+    let start = Instant::now();
+    let busy = source.enter();
     let answer = source.backend.get_with_neighbours(&wanted.cid).await;
     let took = start.elapsed();
     drop(busy);
@@ -114,7 +115,9 @@ impl<'r> HedgedRead<'r> {
         let metrics = telemetry::metrics();
         let mut waiting = sources.into_iter();
         let mut outstanding = FuturesUnordered::new();
-        let (mut may_hedge, mut hedges, mut permit) = (true, 0u32, None);
+        let mut may_hedge = true;
+        let mut hedges = 0u32;
+        let mut permit = None;
         let mut urgent = self.urgent.clone();
         let budget = (!self.is_prefetch).then_some(&self.fetcher.demand_budget);
         self.fetcher.hedges.earn();
@@ -130,9 +133,10 @@ impl<'r> HedgedRead<'r> {
                 outstanding.push(request(self.note_request(source), self.wanted, slot, budget));
             }
             let Some(last) = self.pending.last() else { break };
-            let (late_at, hangs_at) =
-                (last.since + last.source.hedge_after, last.since + last.source.patience);
-            let (more, is_urgent) = (waiting.len() > 0, *urgent.borrow());
+            let late_at = last.since + last.source.hedge_after;
+            let hangs_at = last.since + last.source.patience;
+            let more = waiting.len() > 0;
+            let is_urgent = *urgent.borrow();
             let answered = tokio::select! {
                 biased;
                 Some(answered) = outstanding.next() => answered,

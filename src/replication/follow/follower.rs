@@ -380,7 +380,8 @@ impl Follower {
             tail.cursors.entry(id.clone()).or_default();
         }
         let source = |backend| Source { backend, bridge: poll.bridge };
-        let (cursors, bridge) = (&tail.cursors, poll.bridge);
+        let cursors = &tail.cursors;
+        let bridge = poll.bridge;
         let last = poll.scope.watermark().map_or(u64::MAX, |mark| mark.checkpoint);
         let read = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
             cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool, last)
@@ -512,7 +513,8 @@ impl Follower {
     /// Deletes the files and records that `manifest` has made obsolete.
     fn prune(&self, manifest: &Manifest) -> std::io::Result<()> {
         mirror::prune(&self.checkpoints, manifest)?;
-        let (stream, position) = (manifest.writer.stream(), position_of(manifest));
+        let stream = manifest.writer.stream();
+        let position = position_of(manifest);
         let obsolete = |record: &Header| {
             record.sequence <= if record.stream == stream { position } else { manifest.sequence }
         };

@@ -40,10 +40,12 @@ impl PatchedFile {
     fn new(chain: Chain, is_sealed: bool, base_size: u64, spool: &RecordSpool) -> Self {
         let patches = spool.patches(chain.id, chain.patches);
         let missing_since = patches.is_none().then(Instant::now);
-        let (kept, extents) = (base_size, BTreeMap::new());
+        let kept = base_size;
+        let extents = BTreeMap::new();
         let mut file = Self { chain, is_sealed, base_size, kept, missing_since, extents };
         for patch in patches.into_iter().flatten() {
-            let (edit, mut offset) = (patch.edit(), patch.offset);
+            let edit = patch.edit();
+            let mut offset = patch.offset;
             let keep = edit.keep.min(edit.size);
             file.kept = file.kept.min(keep);
             file.clear(keep, u64::MAX);
@@ -62,7 +64,8 @@ impl PatchedFile {
         while let Some((from, extent)) =
             self.extents.range(..end).next_back().filter(|(_, extent)| extent.end > start)
         {
-            let (from, extent) = (*from, extent.clone());
+            let from = *from;
+            let extent = extent.clone();
             self.extents.remove(&from);
             if extent.end > end {
                 let offset = extent.offset + (end - from);
@@ -106,7 +109,8 @@ impl PatchedFile {
             if extent.end <= offset {
                 break;
             }
-            let (from, to) = (offset.max(*start), end.min(extent.end));
+            let from = offset.max(*start);
+            let to = end.min(extent.end);
             let part = &mut buf[(from - offset) as usize..(to - offset) as usize];
             extent.record.read_at(extent.offset + (from - start), part)?;
         }
@@ -164,17 +168,21 @@ mod tests {
     #[test]
     fn patches_read_like_the_file_they_describe() {
         for seed in 0..200 {
-            let (mut rng, dir) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
-            let (mut spool, stream) = (RecordSpool::open(dir.path()).unwrap(), WriterId::random());
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let dir = tempfile::tempdir().unwrap();
+            let mut spool = RecordSpool::open(dir.path()).unwrap();
+            let stream = WriterId::random();
             let base: Vec<u8> = (0..rng.usize(..100)).map(|_| rng.u8(..)).collect();
-            let (mut model, patches) = (base.clone(), rng.u64(1..12));
+            let mut model = base.clone();
+            let patches = rng.u64(1..12);
             for index in 0..patches {
                 let keep = if rng.bool() { model.len() } else { rng.usize(..=model.len()) };
                 model.truncate(keep);
                 model.resize(keep + rng.usize(..40), 0);
                 let mut cuts: Vec<usize> = (0..4).map(|_| rng.usize(..=model.len())).collect();
                 cuts.sort_unstable();
-                let (mut ranges, mut data) = (Vec::new(), Vec::new());
+                let mut ranges = Vec::new();
+                let mut data = Vec::new();
                 for cut in cuts.chunks(2) {
                     rng.fill(&mut model[cut[0]..cut[1]]);
                     data.extend_from_slice(&model[cut[0]..cut[1]]);
@@ -194,7 +202,8 @@ mod tests {
                 let record = Record::decode(&header.encode(b"", &data).unwrap()).unwrap().unwrap();
                 spool.insert(&record, false).unwrap();
             }
-            let (size, mtime) = (model.len() as u64, Timestamp::default());
+            let size = model.len() as u64;
+            let mtime = Timestamp::default();
             let chain =
                 Chain { id: 7, stream, after: 0, patches, base: None, version: None, size, mtime };
             let spool = RecordSpool::open(dir.path()).unwrap();

@@ -51,7 +51,8 @@ impl BackendCursor {
         spool: &Mutex<RecordSpool>,
         last_checkpoint: u64,
     ) -> Result<(), ReplicationError> {
-        let (backend, prefix) = (source.backend, manifest_prefix(&volume));
+        let backend = source.backend;
+        let prefix = manifest_prefix(&volume);
         let journal = async {
             match backend.journal() {
                 Some(store) => store.list_segments().await,
@@ -94,7 +95,8 @@ impl BackendCursor {
     ) -> Result<(), ReplicationError> {
         let Some(store) = source.backend.journal() else { return Ok(()) };
         let mut known = std::mem::take(&mut self.segments);
-        let (mut wanted, mut has_successor) = (Vec::new(), Vec::new());
+        let mut wanted = Vec::new();
+        let mut has_successor = Vec::new();
         for (position, segment) in listed.iter().enumerate().filter(|(_, one)| !one.is_fence()) {
             let name = segment.id.name();
             let progress = known.remove(&name).unwrap_or_default();
@@ -105,13 +107,15 @@ impl BackendCursor {
                 wanted.push(*segment);
             }
         }
-        let (mut rest, mut has_successor) = (wanted.as_slice(), has_successor.into_iter());
+        let mut rest = wanted.as_slice();
+        let mut has_successor = has_successor.into_iter();
         while !rest.is_empty() {
             let batch;
             (batch, rest) = rest.split_at(batch_len(rest));
             let read = source.call(try_join_all(batch.iter().map(|one| one.read(store))))?;
             for ((segment, decoded), is_closed) in batch.iter().zip(read).zip(&mut has_successor) {
-                let (decoded, stream) = (decoded?, segment.id.stream);
+                let decoded = decoded?;
+                let stream = segment.id.stream;
                 let progress = self.segments.entry(segment.id.name()).or_default();
                 for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
                     if record.header.sequence > progress.last_record {

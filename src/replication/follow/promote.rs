@@ -43,7 +43,8 @@ impl Follower {
         is_complete: bool,
         absent_voters: Option<&[BackendId]>,
     ) -> Result<RolledBack> {
-        let (namespace, mut tail) = (&self.namespace, self.tail.lock());
+        let namespace = &self.namespace;
+        let mut tail = self.tail.lock();
         let progress = self.progress();
         let head = progress.head.ok_or_else(|| ReplicationError::NoCheckpoint {
             location: "the backends".to_owned(),
@@ -104,7 +105,8 @@ impl Follower {
     fn save_patches(&self, history: &LocalHistory) -> Result<SavedPatches> {
         let mut file = fs::File::create(self.checkpoints.join(PATCH_FILE))?;
         for record in self.spool.lock().all().filter(|one| !one.header.patches.is_empty()) {
-            let (writer, sequence) = (record.header.stream.to_string(), record.header.sequence);
+            let writer = record.header.stream.to_string();
+            let sequence = record.header.sequence;
             if (Version { writer, sequence }).is_in(&history.vector) {
                 file.write_all(&record.read()?.encoded)?;
             }
@@ -116,7 +118,8 @@ impl Follower {
     /// Replaces this machine's event log with the volume's, which the new writer continues.
     fn adopt_events(&self, manifest: &Manifest, survey: &Survey) -> Result<()> {
         let Some(first) = survey.backends.first() else { return Ok(()) };
-        let (namespace, dir) = (&self.namespace, self.checkpoints.with_file_name("events"));
+        let namespace = &self.namespace;
+        let dir = self.checkpoints.with_file_name("events");
         namespace.events_sealed(namespace.event_numbers().end)?;
         if dir.exists() {
             fs::remove_dir_all(&dir)?;

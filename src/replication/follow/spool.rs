@@ -74,7 +74,8 @@ impl RecordSpool {
 
     /// Adds a record unless it is present. With `sync`, it survives a power failure.
     pub fn insert(&mut self, record: &Record, sync: bool) -> std::io::Result<()> {
-        let (stream, sequence) = (record.header.stream, record.header.sequence);
+        let stream = record.header.stream;
+        let sequence = record.header.sequence;
         if self.records.contains_key(&(stream, sequence)) {
             return Ok(());
         }
@@ -90,7 +91,8 @@ impl RecordSpool {
     }
 
     fn index(&mut self, path: PathBuf, record: &Record) {
-        let (header, len) = (&record.header, record.encoded.len() as u64);
+        let header = &record.header;
+        let len = record.encoded.len() as u64;
         let spooled = Arc::new(Spooled { path, header: header.clone(), len });
         let mut offset = len - record.data.len() as u64;
         for (position, patch) in header.patches.iter().enumerate() {

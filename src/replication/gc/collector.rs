@@ -480,7 +480,8 @@ impl Pass<'_> {
                 self.mark_content(&mut mark, &base)?;
             }
         }
-        let (mut released, mut outcome) = (Vec::new(), Ok(()));
+        let mut released = Vec::new();
+        let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
             let given_up = record.is_given_up_at(self.id) && !in_hand.contains(root);
             if record.refs == 0 {
@@ -704,7 +705,8 @@ impl Pass<'_> {
     ) -> Result<(Vec<Condemned>, Vec<Condemned>)> {
         let now_s = self.shared.clock.now().seconds;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
-        let (mut due, mut keep) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut keep = Vec::new();
         let mut from: Option<String> = None;
         loop {
             self.check_running()?;

@@ -92,7 +92,9 @@ pub fn written_s(dir: &Path, id: &BackendId) -> Option<i64> {
 
 fn parse(line: &str) -> Option<Condemned> {
     let mut words = line.split(' ');
-    let (cid, bytes, since) = (words.next()?, words.next()?, words.next()?);
+    let cid = words.next()?;
+    let bytes = words.next()?;
+    let since = words.next()?;
     if words.next().is_some() {
         return None;
     }

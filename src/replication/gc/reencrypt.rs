@@ -23,7 +23,8 @@ impl BackendCollector {
         if self.shared.is_stopped() {
             return Err(ReplicationError::ShuttingDown);
         }
-        let (backend, calls) = (self.reachable(id)?, &self.shared.calls);
+        let backend = self.reachable(id)?;
+        let calls = &self.shared.calls;
         self.checkpointer.serve_backends();
         self.checkpointer.await_backend(id);
         self.checkpointer.verify_claim(id, &Source { backend: &backend, bridge: &calls.bridge })?;

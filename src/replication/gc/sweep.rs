@@ -51,7 +51,9 @@ impl Sweep<'_> {
             report.waiting_copies += 1;
         }
         // Group small replicas, since a request costs the same for one block or many.
-        let (mut blocks, mut owners, mut group) = (Vec::new(), Owners::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut owners = Owners::new();
+        let mut group = Vec::new();
         for (root, record) in contents.iter().filter(|(root, _)| due.contains(root)) {
             for block in self.blocks_of(root, record.tsize)? {
                 let of = owners.entry(block.cid).or_default();
@@ -94,7 +96,9 @@ impl Sweep<'_> {
     /// Returns a pin's blocks, nodes first. For a very large file, the leaves are capped at the
     /// limit of one pass; the rest become orphans that a listing finds.
     fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>> {
-        let (mut nodes, mut leaves, mut met) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut nodes = Vec::new();
+        let mut leaves = Vec::new();
+        let mut met = HashSet::new();
         let mut stack = vec![(*root, tsize)];
         while let Some((id, tsize)) = stack.pop() {
             let leaf = id.codec() != cid::DAG_PB;
@@ -206,7 +210,8 @@ impl Sweep<'_> {
         let candidates: HashSet<Cid> =
             batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
         let proven = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
-        let (mut due, mut changed) = (Vec::new(), false);
+        let mut due = Vec::new();
+        let mut changed = false;
         for block in batch {
             let of = of(&block.cid);
             if !self.is_needed(&block.cid, !of.is_empty())
@@ -228,7 +233,8 @@ impl Sweep<'_> {
             pass.shared.calls.wait(deleted)?.into_iter().collect()
         };
         failpoint::reach("collect.deleted");
-        let (mut left, mut of_others) = (Vec::new(), 0);
+        let mut left = Vec::new();
+        let mut of_others = 0;
         for block in batch {
             if gone.contains(&block.cid) {
                 report.deleted_blocks += 1;

@@ -217,7 +217,8 @@ mod tests {
         let inner = Arc::new(MemoryBackend::new("m"));
         let tracker = Arc::new(Tracker::default());
         let place = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
-        let (late, other) = (block(1), block(2));
+        let late = block(1);
+        let other = block(2);
         place.put(&late).await.unwrap();
         let watch = tracker.watch().unwrap();
         inner.fail(Operation::DeleteMany, ErrorKind::Timeout);

@@ -119,7 +119,8 @@ impl LocalHistory {
         writer: WriterId,
     ) -> Result<Self, ReplicationError> {
         std::fs::create_dir_all(checkpoints)?;
-        let (known, found) = (namespace.noted_checkpoint()?, newest_number(checkpoints)?);
+        let known = namespace.noted_checkpoint()?;
+        let found = newest_number(checkpoints)?;
         if found > known {
             let location = checkpoints.display().to_string();
             return Err(ReplicationError::Behind { known, found, location });
@@ -282,7 +283,8 @@ mod tests {
     #[test]
     fn ancestry_decides_whatever_the_sequence() {
         let root = manifest(None, 5);
-        let (short, long) = (manifest(Some(&root), 6), manifest(Some(&root), 90));
+        let short = manifest(Some(&root), 6);
+        let long = manifest(Some(&root), 90);
         assert_eq!(LocalHistory::of(&long).relation(&root, true), Relation::Known);
         assert_eq!(LocalHistory::of(&root).relation(&short, false), Relation::Ahead);
         assert_eq!(LocalHistory::of(&root).relation(&short, true), Relation::Diverged);

@@ -43,7 +43,8 @@ pub(super) struct Appender {
 
 impl Appender {
     pub fn run(self) {
-        let (streams, mut open) = (self.checkpointer.streams(), None::<OpenSegment>);
+        let streams = self.checkpointer.streams();
+        let mut open = None::<OpenSegment>;
         while let Some(batch) = streams.next_batch(&self.id, &self.stop) {
             match self.write(&batch, open.take().filter(|open| open.run == batch.run.after)) {
                 Ok(next) => {
@@ -72,7 +73,8 @@ impl Appender {
         batch: &Batch,
         open: Option<OpenSegment>,
     ) -> Result<OpenSegment, ReplicationError> {
-        let (checkpointer, backend) = (&self.checkpointer, &batch.target.backend);
+        let checkpointer = &self.checkpointer;
+        let backend = &batch.target.backend;
         let calls = self.shared.calls.until(batch.target.down.clone());
         let store = backend.journal().ok_or(ReplicationError::WentDown)?;
         if open.is_none() && !checkpointer.await_backend(&self.id) {
@@ -99,7 +101,8 @@ impl Appender {
             return Err(std::io::Error::other("the journal segment would be too long").into());
         }
         if let Some(open) = open.as_ref().filter(|open| open.used + used <= open.segment.len) {
-            let (id, next) = (open.segment.id, open.segment.id.plus(1));
+            let id = open.segment.id;
+            let next = open.segment.id.plus(1);
             checkpointer.streams().writing(batch, open.segment);
             if !calls.wait(store.append_to_segment(
                 &id.name(),
@@ -118,7 +121,8 @@ impl Appender {
         // A segment's number never exceeds its last record's, so a new run cannot reuse one.
         let first = checkpointer.segment_id(batch.run.stored);
         let id = open.as_ref().map_or(first, |open| open.segment.id.plus(1));
-        let (segment, data) = (Segment { id, len: data.len() as u64 }, Bytes::from(data));
+        let segment = Segment { id, len: data.len() as u64 };
+        let data = Bytes::from(data);
         checkpointer.streams().writing(batch, segment);
         let start = Instant::now();
         if !create(&calls, store, &id.name(), &data)? {

@@ -39,7 +39,8 @@ impl SavedPatches {
                 "{path} is damaged; delete it, and the next mount downloads it again"
             ))
         };
-        let (mut at, end) = (0, file.metadata()?.len());
+        let mut at = 0;
+        let end = file.metadata()?.len();
         while at < end {
             let mut bytes = vec![0; PREFIX_LEN];
             file.read_exact_at(&mut bytes, at)?;
@@ -50,8 +51,8 @@ impl SavedPatches {
             let record = Record::decode(&bytes.into())?.ok_or_else(damaged)?;
             let mut offset = at - record.data.len() as u64;
             for patch in record.header.patches {
-                let (chain, len) =
-                    (saved.chains.entry(patch.chain).or_default(), patch.edit.bytes());
+                let chain = saved.chains.entry(patch.chain).or_default();
+                let len = patch.edit.bytes();
                 if patch.index == chain.len() as u64 {
                     chain.push(SavedEdit { edit: patch.edit, offset });
                 }

@@ -58,14 +58,16 @@ impl JournalCopy {
         let Some(store) = source.backend.journal() else { return Ok(()) };
         let mut listed = segments::list(source, volume)?;
         listed.retain(|segment| !segment.is_fence());
-        let (mut rest, mut last) = (listed.as_slice(), BTreeMap::new());
+        let mut rest = listed.as_slice();
+        let mut last = BTreeMap::new();
         while !rest.is_empty() {
             let batch;
             (batch, rest) = rest.split_at(batch_len(rest));
             let read =
                 source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
             for (segment, decoded) in batch.iter().zip(read) {
-                let (stream, decoded) = (segment.id.stream, decoded?);
+                let stream = segment.id.stream;
+                let decoded = decoded?;
                 let last = last.entry(stream).or_insert(0);
                 for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
                     *last = record.header.sequence;
@@ -115,7 +117,9 @@ impl JournalCopy {
     pub fn tail(&self, manifest: &Manifest) -> Result<Tail> {
         let stream = manifest.writer.stream();
         let mut position = manifest.versions.get(&stream.to_string()).copied().unwrap_or(0);
-        let (mut tail, mut usable, mut last) = (Tail::default(), Vec::new(), None);
+        let mut tail = Tail::default();
+        let mut usable = Vec::new();
+        let mut last = None;
         let mut problem = None;
         for (_, at) in self.records.range((stream, position.saturating_add(1))..=(stream, u64::MAX))
         {

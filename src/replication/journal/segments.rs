@@ -42,7 +42,8 @@ impl SegmentId {
 
     fn parse(name: &str) -> Option<Self> {
         let mut parts = name.split('.');
-        let (volume, stream) = (parts.next()?.parse().ok()?, WriterId::parse(parts.next()?)?);
+        let volume = parts.next()?.parse().ok()?;
+        let stream = WriterId::parse(parts.next()?)?;
         Some(Self { volume, stream, number: parts.next()?.parse().ok()? })
             .filter(|id| id.name() == name)
     }

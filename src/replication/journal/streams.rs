@@ -209,7 +209,8 @@ impl Streams {
         });
         let active = stream.active.get_or_insert_with(|| {
             let run = Run { after: header.previous, stored: 0, anchor: 0 };
-            let (backend, down) = (Arc::downgrade(&target.backend), target.down.clone());
+            let backend = Arc::downgrade(&target.backend);
+            let down = target.down.clone();
             Active {
                 backend,
                 down,

@@ -276,7 +276,8 @@ impl Journal {
                 || times.is_slow_for(&place.id, bytes, Instant::now());
             !place.available || !is_slow || bytes * 2 < leaf_bytes
         };
-        let (places, total) = (self.shared.registry.places(), self.bytes() + bytes);
+        let places = self.shared.registry.places();
+        let total = self.bytes() + bytes;
         let mut backends = places.all.iter().filter(|place| !place.id.is_local());
         total < MAX_BYTES
             && self.shared.namespace.chains.count() < MAX_CHAINS
@@ -289,7 +290,8 @@ impl Journal {
     /// counts until a majority of the voters and all reachable members of the in-sync set have it.
     pub fn progress(&self, root: &Cid, policy: &Policy) -> Result<Option<LevelProgress>> {
         let shared = &self.shared;
-        let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
+        let age = shared.machine.options().dedup_proof;
+        let now = shared.clock.now();
         Ok(shared.namespace.content(root)?.map(|mut record| {
             record.copies.retain(|copy| !is_aged(copy, age, now));
             let places = shared.registry.places();
@@ -367,14 +369,15 @@ impl Journal {
     }
 
     fn build(&self, targets: &[Target]) -> Result<Built> {
-        let (namespace, streams) = (&self.shared.namespace, self.checkpointer.streams());
+        let namespace = &self.shared.namespace;
+        let streams = self.checkpointer.streams();
         let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
         let mut pending = self.pending.lock();
         pending.captures += 1;
         let capture =
             namespace.journal.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
-        let (patches, data) =
-            (std::mem::take(&mut pending.patches), std::mem::take(&mut pending.data));
+        let patches = std::mem::take(&mut pending.patches);
+        let data = std::mem::take(&mut pending.data);
         let ticket =
             Ticket { record: capture.sequence, anchor: capture.anchor, patches_after: None };
         let built = Built { capture: pending.captures, ticket };
@@ -425,15 +428,18 @@ impl Journal {
     /// # Errors
     /// Fails in a fenced session, or if the deadline passes and the policy fails degraded writes.
     pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt> {
-        let (streams, start) = (self.checkpointer.streams(), Instant::now());
-        let (mut records, mut checkpoints) = (streams.subscribe(), self.checkpointer.subscribe());
+        let streams = self.checkpointer.streams();
+        let start = Instant::now();
+        let mut records = streams.subscribe();
+        let mut checkpoints = self.checkpointer.subscribe();
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());
         let voting = &self.shared.registry.voting;
         let mut voters = VoterWait::new(&self.shared.registry, &quorum.policy);
         let receipt = loop {
             let set_changed = voting.changed();
             self.shared.registry.refuse_if_fenced()?;
-            let (mut stored, mut expected) = (Vec::new(), Vec::new());
+            let mut stored = Vec::new();
+            let mut expected = Vec::new();
             for target in self.targets() {
                 let run = streams.run_at(&target);
                 if ticket.is_stored(run, self.checkpointer.held_by(&target.id)) {

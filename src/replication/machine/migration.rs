@@ -157,7 +157,8 @@ impl Machine {
     /// Fails if the metadata cannot be read.
     pub fn survey_move(&self, record: &MoveRecord) -> Result<MoveReport, MetadataError> {
         let places = self.places();
-        let (mut one, moment) = (MigrationJob::new(record.clone()), self.moment(&places));
+        let mut one = MigrationJob::new(record.clone());
+        let moment = self.moment(&places);
         one.levels = levels(&places, &self.namespace.stats().backends);
         self.visit_contents(record, &mut None, usize::MAX, &mut |root, content| {
             self.consider(&mut one, root, content, &moment);
@@ -283,7 +284,8 @@ impl Machine {
             one.levels = levels(&places, &self.namespace.stats().backends);
         }
         if one.running && moves.len() < WINDOW / 2 {
-            let (mut after, mut added) = (one.after, Vec::new());
+            let mut after = one.after;
+            let mut added = Vec::new();
             let record = one.record.clone();
             let whole = self.visit_contents(&record, &mut after, PAGES, &mut |root, content| {
                 if moves.of(root).is_some() {
@@ -385,7 +387,9 @@ impl Machine {
         gone: &BackendId,
         places: &Places,
     ) -> Result<(u64, u64), MetadataError> {
-        let (mut contents, mut bytes, mut after) = (0, 0, None);
+        let mut contents = 0;
+        let mut bytes = 0;
+        let mut after = None;
         loop {
             let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok((contents, bytes)) };
@@ -432,7 +436,8 @@ fn balance(
     // Prefer a destination that already has a replica, which needs no upload.
     to.sort_by_key(|n| (!held(&levels[*n].id), std::cmp::Reverse(levels[*n].deficit)));
     for number in to {
-        let (source, sink) = (&levels[from].id, &levels[number].id);
+        let source = &levels[from].id;
+        let sink = &levels[number].id;
         if tier(source) != tier(sink) {
             continue;
         }

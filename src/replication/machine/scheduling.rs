@@ -191,7 +191,8 @@ impl Machine {
     /// Queues verification of the replicas whose last check is too old to justify collecting a
     /// released replica.
     pub(crate) fn verify_others(&self, root: &Cid, record: &ContentRecord) {
-        let (places, policy) = (self.places(), self.policy_of(record));
+        let places = self.places();
+        let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
         let unproven = content.unproven(&self.moment(&places));
         let jobs = unproven.into_iter().map(|id| (id, Job::Verify)).collect();
@@ -231,7 +232,8 @@ impl Machine {
 
     /// Queues as many verifications as are needed to evict the content.
     pub(crate) fn verify_for_eviction(&self, root: &Cid, record: &ContentRecord) {
-        let (places, policy) = (self.places(), self.policy_of(record));
+        let places = self.places();
+        let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
         let jobs: Vec<_> = content
             .proofs_to_evict(&self.moment(&places))
@@ -265,14 +267,18 @@ impl Machine {
 
     /// Enqueues the durable rows that are due, riskiest first, until the queues are full.
     fn scan(&self, Scan { whole, hurry }: Scan) -> Result<Scanned, MetadataError> {
-        let (places, room, now) = (self.places(), self.lanes.lock().room(), self.clock.now());
+        let places = self.places();
+        let room = self.lanes.lock().room();
+        let now = self.clock.now();
         let moment = self.moment(&places);
-        let (mut scanned, mut after) = (Scanned::default(), None);
+        let mut scanned = Scanned::default();
+        let mut after = None;
         loop {
             let page = self.namespace.waiting_page(after.as_deref())?;
             let Some((last, _)) = page.last() else { return Ok(scanned) };
             after = Some(last.clone());
-            let (mut settled, before) = (Vec::new(), scanned);
+            let mut settled = Vec::new();
+            let before = scanned;
             for (_, root) in &page {
                 if self.is_stopped() {
                     return Ok(scanned);
@@ -336,7 +342,8 @@ impl Machine {
         let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
         let places = self.places();
         let moment = self.moment(&places);
-        let (mut changed, mut due) = (Vec::new(), false);
+        let mut changed = Vec::new();
+        let mut due = false;
         let mut newest: HashMap<&BackendId, Timestamp> = HashMap::new();
         for (root, record) in &page {
             for copy in &record.copies {
@@ -358,7 +365,8 @@ impl Machine {
             // Skip writes that change nothing. While a backend is unreachable, this applies to
             // every content stored on it.
             let row = self.namespace.queue_row(root)?;
-            let (mut record_after, mut row_after) = (record.clone(), row.clone());
+            let mut record_after = record.clone();
+            let mut row_after = row.clone();
             self.settle_by(verdict, root, (&mut record_after, &mut row_after), &moment, None);
             if record_after != *record || row_after != row {
                 changed.push(*root);

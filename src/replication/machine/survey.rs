@@ -155,7 +155,8 @@ impl Machine {
     /// Fails if the metadata cannot be read.
     pub fn proven_at(&self, id: &BackendId) -> Result<Proven, MetadataError> {
         let places = self.places();
-        let (mut proven, mut after) = (Proven::default(), None);
+        let mut proven = Proven::default();
+        let mut after = None;
         loop {
             let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(proven) };

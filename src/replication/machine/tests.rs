@@ -251,7 +251,8 @@ fn placement_prefers_damaged_copy_and_gives_reasons() {
         place("b2", "d2", BackendState::Degraded, 900),
         place("b3", "d3", BackendState::Down, 900),
     ]);
-    let (root, policy) = (cid::of_raw(b"root"), Policy::default());
+    let root = cid::of_raw(b"root");
+    let policy = Policy::default();
     let wanted = one_copy(&root, &policy);
     let choice = choose(&wanted, &DomainSet::default(), &[2], &places);
     assert_eq!(choice.selected, [2]);
@@ -334,7 +335,8 @@ fn surplus_bad_copy_is_repaired_or_released() {
 fn audit_keeps_state_and_permits_no_release() {
     let mut all = places(&["a", "b", "c"]);
     all[1].trusted_since = Timestamp { seconds: NOW.seconds + 1, nanoseconds: 0 };
-    let (root, policy) = (cid::of_raw(b"root"), policy(1, 2, 2));
+    let root = cid::of_raw(b"root");
+    let policy = policy(1, 2, 2);
     let apply_at = |all: &[Candidate], record: &mut ContentRecord, id: &str| {
         let places = Places::new(all.to_vec());
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
@@ -370,8 +372,9 @@ fn only_long_unchecked_copies_are_aged() {
     held.copies[2].at = NOW;
     let mut all = places(&["a", "b", "c", "d"]);
     let aged = |held: &ContentRecord, all: &[Candidate]| {
-        let (places, root, policy) =
-            (Places::new(all.to_vec()), cid::of_raw(b"root"), Policy::default());
+        let places = Places::new(all.to_vec());
+        let root = cid::of_raw(b"root");
+        let policy = Policy::default();
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
         Content { root: &root, record: held, policy: &policy }.aged(DAY * 7, &moment)
     };
@@ -423,7 +426,9 @@ fn release_needs_enough_fresh_verifications() {
 fn release_needs_enough_confirmations() {
     let all = places(&["a", "b", "c"]);
     let full = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Verified)]);
-    let (root, places, policy) = (cid::of_raw(b"root"), Places::new(all), policy(2, 3, 3));
+    let root = cid::of_raw(b"root");
+    let places = Places::new(all);
+    let policy = policy(2, 3, 3);
     let moment = Moment { places: &places, now: NOW, proof_age: DAY };
     let content = Content { root: &root, record: &full, policy: &policy };
     let Plan::Act(jobs) = plan(&content, &moment).plan else { panic!() };
@@ -630,7 +635,8 @@ fn moving(
 ) -> (Stage, Verdict) {
     let mut places = Places::new(all);
     let root = cid::of_raw(b"root");
-    let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
+    let from = from.parse().unwrap();
+    let to = to.parse().unwrap();
     let mut moves = Moves::default();
     moves.add(root, &from, &to);
     places.moves = moves.into();
@@ -642,7 +648,8 @@ fn moving(
 #[test]
 fn migration_copies_verifies_then_releases() {
     let all = || places(&["a", "b", "c"]);
-    let (rules, way) = (policy(2, 3, 5), ("a", "c"));
+    let rules = policy(2, 3, 5);
+    let way = ("a", "c");
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     let (stage, verdict) = moving(&held, &rules, all(), way);
     assert_eq!((stage, jobs(&verdict)), (Stage::Send, vec!["Send c".to_owned()]));

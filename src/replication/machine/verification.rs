@@ -75,8 +75,8 @@ impl Machine {
             }
             verifications.after
         };
-        let (page, places) =
-            (self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?, self.places());
+        let page = self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?;
+        let places = self.places();
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             self.queue_verifications(root, record, &places);
         }
@@ -157,7 +157,8 @@ impl Machine {
         most: usize,
         places: &Places,
     ) -> Result<(), MetadataError> {
-        let (mut after, mut found) = (Some(*from), 0);
+        let mut after = Some(*from);
+        let mut found = 0;
         for _ in 0..SAMPLE_PAGES {
             let page = self.namespace.contents_page(after.as_ref(), SAMPLE_PAGE)?;
             let mut verifications = self.verifications.lock();

@@ -45,7 +45,8 @@ impl Claims {
 
     /// Parses a listing. Ignores foreign files, such as the conflict copies of a sync tool.
     pub fn parse(volume: &VolumeId, names: Vec<(String, Cid)>) -> Self {
-        let (prefix, mut claims) = (prefix(volume), Self::default());
+        let prefix = prefix(volume);
+        let mut claims = Self::default();
         for (name, record) in names {
             let parts = name.strip_prefix(&prefix).and_then(|rest| rest.split_once('-'));
             let Some((epoch, session)) = parts else { continue };

@@ -114,7 +114,8 @@ impl Ownership {
     ) -> std::io::Result<Self> {
         let anonymous = Self::anonymous(volume);
         let beacon = Mutex::new(Some(Beacon::bind(&anonymous.session)?));
-        let (description, poll) = (Some(description), poll.min(MAX_POLL));
+        let description = Some(description);
+        let poll = poll.min(MAX_POLL);
         Ok(Self { description, poll, take_over, beacon, ..anonymous })
     }
 

@@ -95,7 +95,8 @@ impl OwnerRecord {
 
 impl std::fmt::Display for OwnerRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (host, folder) = (printable(&self.host.name), printable(&self.folder));
+        let host = printable(&self.host.name);
+        let folder = printable(&self.folder);
         write!(f, "host {host} (process {}, folder {folder})", self.pid)
     }
 }

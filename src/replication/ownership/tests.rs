@@ -96,8 +96,8 @@ fn vanished_claim_is_renewed_at_its_epoch() {
 #[test]
 fn owner_on_this_host_is_checked_without_a_ping() {
     let fixture = Fixture::new();
-    let (owner, contender) =
-        (fixture.session(Host::current(), "/a"), fixture.session(Host::current(), "/b"));
+    let owner = fixture.session(Host::current(), "/a");
+    let contender = fixture.session(Host::current(), "/b");
     fixture.acquire(&owner).unwrap();
     assert_eq!(
         fixture.owner(&contender, &[], &|| panic!("no ping expected")).as_deref(),
@@ -110,8 +110,8 @@ fn owner_on_this_host_is_checked_without_a_ping() {
 #[test]
 fn remote_owner_is_alive_if_it_responds() {
     let fixture = Fixture::new();
-    let (owner, contender) =
-        (fixture.session(Host::default(), "/a"), fixture.session(Host::current(), "/b"));
+    let owner = fixture.session(Host::default(), "/a");
+    let contender = fixture.session(Host::current(), "/b");
     fixture.acquire(&owner).unwrap();
     assert_eq!(fixture.owner(&contender, &[], &|| ()), None, "an unresponsive owner is not alive");
     let done = Shutdown::default();

@@ -42,7 +42,8 @@ impl Replicator {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn assign(&self, batch: &HashMap<Cid, Assignment>) -> Result<Vec<Cid>, ReplicationError> {
-        let (shared, roots) = (&self.shared, batch.keys().copied().collect::<Vec<Cid>>());
+        let shared = &self.shared;
+        let roots = batch.keys().copied().collect::<Vec<Cid>>();
         let places = shared.registry.places();
         let moment = shared.machine.moment(&places);
         let mut shared_roots = Vec::new();

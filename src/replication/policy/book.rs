@@ -453,7 +453,8 @@ impl PolicyBook {
     #[must_use]
     pub fn resolve(&self, base: &Policy, rules: &[String]) -> Resolved {
         let inner = self.inner.read();
-        let (mut policy, mut steps) = (base.clone(), Vec::with_capacity(rules.len()));
+        let mut policy = base.clone();
+        let mut steps = Vec::with_capacity(rules.len());
         for rule in rules {
             let (next, problem) = inner.apply_rule(base, &policy, rule);
             if let Some(problem) = &problem {

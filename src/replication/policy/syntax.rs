@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn stored_duplicates_keep_their_last_value() {
-        let (base, text) = (Policy::default(), "min=1,min=3");
+        let base = Policy::default();
+        let text = "min=1,min=3";
         let book = PolicyBook::new(Vec::new());
         book.define(&base, &BTreeMap::from([("old".to_owned(), text.to_owned())])).unwrap();
         for rule in ["old", text] {

@@ -129,7 +129,8 @@ fn age_of(text: &str) -> Result<Duration> {
 
 /// Formats an age without spaces, such as `1d12h`. The inverse of `age_of`.
 fn age_text(age: Duration) -> String {
-    let (mut left, mut parts) = (age.as_secs(), Vec::new());
+    let mut left = age.as_secs();
+    let mut parts = Vec::new();
     for (unit, seconds) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
         if left >= seconds {
             parts.push(format!("{}{unit}", left / seconds));
@@ -142,7 +143,8 @@ fn age_text(age: Duration) -> String {
 /// Parses a tier rule such as `ssd:1:until=30d` or `archive:1:after=90d:by=access`.
 fn tier(text: &str) -> Result<TierRule> {
     let mut parts = text.split(':');
-    let (name, copies) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let name = parts.next().unwrap_or_default();
+    let copies = parts.next().unwrap_or_default();
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     if name.is_empty() || name.len() > MAX_TIER_NAME_BYTES || !name.bytes().all(allowed) {
         return Err(usage(format!(

@@ -72,7 +72,8 @@ fn check_pins(
     is_wanted: &dyn Fn(&ContentRecord) -> bool,
 ) -> Result<CheckedCopies> {
     let mut failed = BTreeSet::new();
-    let (mut after, mut unsent) = (None, HashSet::new());
+    let mut after = None;
+    let mut unsent = HashSet::new();
     loop {
         let mut page = namespace.contents_page(after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else {
@@ -80,7 +81,8 @@ fn check_pins(
         };
         after = Some(*last);
         page.retain(|(root, record)| is_wanted(record) && inline_block(root).is_none());
-        let (mut found, mut changes) = (HashSet::new(), HashMap::<_, Vec<_>>::new());
+        let mut found = HashSet::new();
+        let mut changes = HashMap::<_, Vec<_>>::new();
         for recorded in [true, false] {
             for one in &survey.backends {
                 let wanted = |(root, record): &&(Cid, ContentRecord)| {
@@ -106,7 +108,8 @@ fn check_pins(
                         found.insert(root);
                     }
                     if let Some(state) = state {
-                        let (backend, method) = (one.id.clone(), VerifyMethod::None);
+                        let backend = one.id.clone();
+                        let method = VerifyMethod::None;
                         let copy = CopyRecord { backend, state, at: now, method };
                         changes.entry(root).or_default().push(copy);
                     }

@@ -211,7 +211,8 @@ pub(crate) fn load_newest(
     checkpoints: &Path,
     location: &str,
 ) -> Result<Loaded> {
-    let (journal, mut unread) = (survey.read_journal(), Vec::new());
+    let journal = survey.read_journal();
+    let mut unread = Vec::new();
     for (id, error) in journal.failures {
         if survey.backends.first().is_some_and(|first| first.id == id) {
             return Err(error);
@@ -219,7 +220,8 @@ pub(crate) fn load_newest(
         unread.push(format!("the journal of backend \"{id}\": {error}"));
     }
     let name = |sequence: u64| manifest_name(&survey.volume, sequence);
-    let (mut heads, mut failures) = (Vec::<Head>::new(), Vec::new());
+    let mut heads = Vec::<Head>::new();
+    let mut failures = Vec::new();
     let mut newest_damaged = 0;
     for one in &survey.backends {
         for (sequence, id) in &one.heads.names {

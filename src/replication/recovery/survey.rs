@@ -68,7 +68,8 @@ impl Surveyed {
         bridge: &Bridge,
     ) -> Result<Self> {
         let source = Source { backend: &backend, bridge };
-        let (claims, heads) = (Claims::read(&source, &volume)?, Heads::read(&source, &volume)?);
+        let claims = Claims::read(&source, &volume)?;
+        let heads = Heads::read(&source, &volume)?;
         let last_record = last_record(&source, &heads, || segments::list(&source, volume))?;
         Ok(Self { id, backend, claims, heads, last_record })
     }
@@ -183,7 +184,9 @@ impl Survey {
         R: Copy + Send + Sync + 'static,
     {
         let survey = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
-            let (id, backend, bridge) = (id.clone(), Arc::clone(backend), bridge.clone());
+            let id = id.clone();
+            let backend = Arc::clone(backend);
+            let bridge = bridge.clone();
             let name = id.clone();
             let read = move || read(id, backend, volume, &bridge);
             let error = match unless_stalled_blocking(deadline, read) {
@@ -238,7 +241,8 @@ impl Survey {
     /// Downloads the journal from all backends. A running owner trims it after each checkpoint, so
     /// the heads are read again until they have stayed the same during a download.
     pub fn read_journal(&mut self) -> SurveyedJournal {
-        let (mut copy, mut failures) = (JournalCopy::default(), Vec::new());
+        let mut copy = JournalCopy::default();
+        let mut failures = Vec::new();
         for one in self.backends.iter_mut().filter(|one| one.backend.journal().is_some()) {
             let source = Source { backend: &one.backend, bridge: &self.bridge };
             let mut read = || {

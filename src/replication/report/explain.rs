@@ -178,7 +178,8 @@ impl Replicator {
 
 impl Replicator {
     fn cost_of(&self, coming: &Forecast, places: &Places) -> ExplainedCost {
-        let (mut per_month, mut once) = (0u64, 0u64);
+        let mut per_month = 0u64;
+        let mut once = 0u64;
         let stays = |id: &BackendId| coming.record.good_copies().any(|copy| copy.backend == *id);
         for place in places.all.iter().filter(|place| stays(&place.id)) {
             let price = &place.settings.price;

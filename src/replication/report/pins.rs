@@ -507,8 +507,10 @@ impl Replicator {
         }
         let places = shared.registry.places();
         let moment = shared.machine.moment(&places);
-        let (order, mut after) = (query.order(), query.after.clone());
-        let (limit, mut planned) = (query.limit.clamp(1, MAX_PAGE_LEN), 0);
+        let order = query.order();
+        let mut after = query.after.clone();
+        let limit = query.limit.clamp(1, MAX_PAGE_LEN);
+        let mut planned = 0;
         if query.sort.is_some()
             && let Some(few) = self.sort_in_memory(query, (&order, limit), &moment)?
         {

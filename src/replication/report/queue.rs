@@ -91,11 +91,13 @@ impl Replicator {
         after: Option<&[u8]>,
     ) -> Result<ShownQueue, ReplicationError> {
         let shared = &self.shared;
-        let (limit, mut list) = (limit.clamp(1, MAX_PAGE_LEN), ShownQueue::default());
+        let limit = limit.clamp(1, MAX_PAGE_LEN);
+        let mut list = ShownQueue::default();
         if shared.namespace.stats().queued == 0 {
             return Ok(list);
         }
-        let (order, bounds) = (PinOrder::Waiting, (limit, MAX_EXAMINED_ROWS));
+        let order = PinOrder::Waiting;
+        let bounds = (limit, MAX_EXAMINED_ROWS);
         let page = shared.namespace.pins_page(&order, after, bounds, &mut |_, _| true)?;
         let pins: Vec<(Cid, ContentRecord)> =
             page.pins.into_iter().map(|pin| (pin.root, pin.record)).collect();

@@ -82,7 +82,8 @@ impl EstimateInput<'_> {
 
     /// Estimates a queued or running task.
     fn of_work(work: &Work) -> JobEstimate {
-        let (what, place) = (noun(work.job), &work.place);
+        let what = noun(work.job);
+        let place = &work.place;
         let text = match (work.in_hand, work.eta) {
             (true, _) => format!("{what} at {place} is under way"),
             (false, Some(_)) => format!("{what} at {place} is queued"),
@@ -94,7 +95,9 @@ impl EstimateInput<'_> {
     fn of_failed(&self, job: Job, one: &TryRecord) -> JobEstimate {
         let pause = time_until(self.moment.now, one.not_before);
         let eta = self.behind(&one.backend).map(|behind| behind + pause);
-        let (what, at, seconds) = (noun(job), &one.backend, pause.as_secs() + 1);
+        let what = noun(job);
+        let at = &one.backend;
+        let seconds = pause.as_secs() + 1;
         let times = if one.attempts == 1 { "once" } else { "repeatedly" };
         (eta, format!("{what} at {at} failed {times}; retrying in {seconds} s"))
     }
@@ -116,7 +119,8 @@ impl EstimateInput<'_> {
 
     /// Returns the unavailable backends that could hold the replicas for which no job is planned.
     fn awaited(&self, jobs: &[(BackendId, Job)]) -> Vec<(BackendId, &'static str)> {
-        let (places, policy) = (self.moment.places, self.content.policy);
+        let places = self.moment.places;
+        let policy = self.content.policy;
         let coming = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
         let enough = self.verdict.copies + coming >= usize::from(policy.target);
         if enough && !matches!(self.verdict.plan, Plan::Stuck(_)) {

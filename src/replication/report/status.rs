@@ -85,7 +85,9 @@ mod tests {
     #[test]
     fn status_follows_from_copies_and_queues() {
         use ReplicationStatus as S;
-        let (fresh, failed, stuck) = (row(0, ""), row(2, "b: no route"), row(0, "b: down"));
+        let fresh = row(0, "");
+        let failed = row(2, "b: no route");
+        let stuck = row(0, "b: down");
         let good = [CopyState::Verified];
         for (pin, row, is_queued, wanted) in [
             (PinState::BelowMin, Some(&fresh), false, S::Pending),

@@ -80,8 +80,8 @@ pub(crate) fn audit_sample(
         }
         Err(error) => Err(fail(error)),
     };
-    let (mut met, mut sample) =
-        (VisitedBlocks::default(), Sample { leaves: Vec::new(), met: 0, size: leaves });
+    let mut met = VisitedBlocks::default();
+    let mut sample = Sample { leaves: Vec::new(), met: 0, size: leaves };
     let mut walk = || -> Result<(), ContentError> {
         walk_post_order(
             root,

@@ -63,7 +63,8 @@ mod tests {
     #[test]
     fn summary_is_emitted_hourly() {
         let start = Instant::now();
-        let (mut scrubbed, id) = (ScrubSummary::new(start), BackendId::local());
+        let mut scrubbed = ScrubSummary::new(start);
+        let id = BackendId::local();
         let root = cid::of_raw(b"x");
         let good = (root, Outcome::Verified(VerifyMethod::ReadBack));
         scrubbed.add(&id, &[good.clone(), good.clone()], 1 << 20);

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn unresolved_suspects_are_bounded_and_block_none() {
-        let (suspects, id) = (SuspectReplicas::default(), BackendId::local());
+        let suspects = SuspectReplicas::default();
+        let id = BackendId::local();
         for n in 0..=MAX_SUSPECTS {
             suspects.add(cid::of_raw(&n.to_le_bytes()), &id);
             suspects.add(cid::of_raw(&n.to_le_bytes()), &id);

@@ -67,7 +67,8 @@ impl LargeReadPacing {
 fn run(shared: &Shared) {
     let mut summary = ScrubSummary::new(Instant::now());
     let mut pacing = LargeReadPacing { since: Instant::now(), deferred: false };
-    let (mut rest, mut read) = (PAUSE, 0);
+    let mut rest = PAUSE;
+    let mut read = 0;
     while pause(shared, rest, read) {
         read = 0;
         let start = Instant::now();
@@ -121,14 +122,17 @@ fn verify_slice(
     pacing.deferred = false;
     let mut batch = shared.machine.take_proofs(BATCH);
     batch.sort_by(|a, b| a.0.cmp(&b.0));
-    let (mut count, mut all, mut left) = (0, 0, Vec::new());
+    let mut count = 0;
+    let mut all = 0;
+    let mut left = Vec::new();
     for of_one in batch.chunk_by(|a, b| a.0 == b.0) {
         let Some(id) = of_one.first().map(|(id, _)| id.clone()) else { continue };
         if shared.machine.places().get(&id).is_some_and(|place| place.paused) {
             // The next full scan finds these replicas again.
             continue;
         }
-        let (mut outcomes, mut bytes) = (Vec::new(), 0);
+        let mut outcomes = Vec::new();
+        let mut bytes = 0;
         for (n, (_, root)) in of_one.iter().enumerate() {
             if start.elapsed() >= SLICE {
                 left.extend_from_slice(&of_one[n..]);
@@ -216,7 +220,8 @@ pub(crate) fn verify_local_copy(
     shared: &Shared,
     roots: &[Cid],
 ) -> Result<(Vec<(Cid, Outcome)>, u64)> {
-    let (mut outcomes, mut all) = (Vec::new(), 0);
+    let mut outcomes = Vec::new();
+    let mut all = 0;
     for root in roots {
         match shared.fetcher.verify_local(root) {
             Ok((true, bytes)) => {

@@ -60,7 +60,8 @@ pub(crate) async fn wait(
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
     let mut blocked = None;
-    let (start, mut has_asked_all) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut has_asked_all = false;
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
@@ -69,7 +70,8 @@ pub(crate) async fn wait(
             return Ok(WriteResult::TargetAchieved);
         };
         // A replica that has not been verified for a long time counts only after an audit.
-        let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
+        let age = shared.machine.options().dedup_proof;
+        let now = shared.clock.now();
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
         let aged = record.copies.len() < all;

@@ -97,7 +97,8 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
 }
 
 pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
-    let (id, notifier) = (&slot.id, shared.workers.of(&slot.id));
+    let id = &slot.id;
+    let notifier = shared.workers.of(&slot.id);
     let is_express = slot.n == EXPRESS_WORKER;
     while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
         let tasks = next(shared, slot, &notifier);
@@ -381,7 +382,9 @@ pub(in crate::replication) fn send(
             // Without an answer, the replica is read back.
             || (has_checksums && are_skipped_verified(shared, id, root, skipped).unwrap_or(false))
     };
-    let (mut outcomes, mut sent, mut blamed) = (Vec::new(), Vec::new(), false);
+    let mut outcomes = Vec::new();
+    let mut sent = Vec::new();
+    let mut blamed = false;
     for (task, result) in tasks.iter().zip(results) {
         let outcome = match result {
             Ok(skipped) => {
@@ -465,7 +468,8 @@ fn send_batch(
         return tasks.iter().map(alone).collect();
     }
     let mut together = sender();
-    let (mut results, mut failed) = (Vec::new(), None);
+    let mut results = Vec::new();
+    let mut failed = None;
     for task in tasks {
         match together.add(&task.root) {
             Ok(skipped) => results.push(Ok(skipped)),

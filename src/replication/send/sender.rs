@@ -153,7 +153,9 @@ impl<'s> Sender<'s> {
     /// Walks a DAG and uploads its missing blocks. Skips leaves that the backend has with the right
     /// length, and subtrees recently found complete. Descends into other present nodes.
     fn add_dag(&mut self, root: &Cid) -> Result<Skipped> {
-        let (calls, backend, fetcher) = (self.calls, self.backend, self.fetcher);
+        let calls = self.calls;
+        let backend = self.backend;
+        let fetcher = self.fetcher;
         let below = self.below;
         let held_nodes: RefCell<HashSet<Cid>> = RefCell::default();
         let failure = RefCell::new(None);
@@ -341,8 +343,8 @@ impl<'s> Sender<'s> {
 
     /// Takes the current batch and returns a future that uploads it, lazy leaves first.
     fn put(&mut self) -> impl Future<Output = Result<(), BackendError>> + Send + use<> {
-        let (batch, lazy_leaves) =
-            (std::mem::take(&mut self.batch), std::mem::take(&mut self.lazy_leaves));
+        let batch = std::mem::take(&mut self.batch);
+        let lazy_leaves = std::mem::take(&mut self.lazy_leaves);
         self.bytes = 0;
         let source = Arc::clone(&self.source);
         let backend = Arc::clone(self.backend);
@@ -386,7 +388,8 @@ impl<'s> Sender<'s> {
             // Waiting nodes may link to a node in this batch.
             self.waiting.iter_mut().for_each(|next| next.below = next.below.max(number));
         }
-        let (in_flight, in_flight_batches) = (&mut self.in_flight, &mut self.in_flight_batches);
+        let in_flight = &mut self.in_flight;
+        let in_flight_batches = &mut self.in_flight_batches;
         self.calls.wait(async move {
             while in_flight.len() >= most {
                 finish_put(in_flight.join_next().await, in_flight_batches)?;
@@ -402,7 +405,8 @@ impl<'s> Sender<'s> {
 
     /// Waits for all puts in flight.
     fn drain(&mut self) -> Result<()> {
-        let (in_flight, in_flight_batches) = (&mut self.in_flight, &mut self.in_flight_batches);
+        let in_flight = &mut self.in_flight;
+        let in_flight_batches = &mut self.in_flight_batches;
         self.calls.wait(async move {
             while !in_flight.is_empty() {
                 finish_put(in_flight.join_next().await, in_flight_batches)?;

@@ -58,7 +58,8 @@ pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<
 }
 
 fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
-    let (backend, (_, down)) = (shared.registry.paced(id)?, shared.registry.get_with_cancel(id)?);
+    let backend = shared.registry.paced(id)?;
+    let (_, down) = shared.registry.get_with_cancel(id)?;
     let from = backend.leaves_from()?;
     // On such a backend a put creates a pin, which announces data that may never become a file.
     let pins = backend.capabilities().layout == Layout::Batches;
@@ -68,7 +69,9 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     let BackendPermits { queued, in_flight } =
         shared.streaming_uploads.0.lock().entry(id.clone()).or_default().clone();
     let queued = queued.try_acquire_owned().ok()?;
-    let (run, stop, id) = (Arc::downgrade(run), shared.calls.stop.clone(), id.clone());
+    let run = Arc::downgrade(run);
+    let stop = shared.calls.stop.clone();
+    let id = id.clone();
     let registry = Arc::clone(&shared.registry);
     let evidence = Arc::clone(&shared.evidence);
     let age = shared.machine.options().dedup_proof;

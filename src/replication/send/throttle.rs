@@ -83,7 +83,8 @@ impl Drop for PutGuard<'_> {
         if window.in_flight > 0 && window.bytes < REPORT_BYTES {
             return;
         }
-        let (bytes, took) = (window.bytes, window.since.elapsed());
+        let bytes = window.bytes;
+        let took = window.since.elapsed();
         (window.bytes, window.since) = (0, Instant::now());
         drop(window);
         if bytes > 0
@@ -143,7 +144,8 @@ mod tests {
 
     fn paced(url: &str) -> (Wrapped<Throttle>, Arc<RwLock<Fleet>>, BackendId) {
         let spec = BackendSpec::parse(url, &[]).unwrap();
-        let (id, fleet) = (spec.id.clone(), Fleet::new("here".to_owned(), Duration::from_mins(1)));
+        let id = spec.id.clone();
+        let fleet = Fleet::new("here".to_owned(), Duration::from_mins(1));
         let fleet = Arc::new(RwLock::new(fleet));
         let record = BackendRecord::default();
         let now = Timestamp::default();
@@ -161,7 +163,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn throttle_limits_only_content_uploads() {
         let (place, fleet, id) = paced("file:///b?bandwidth=1MiB");
-        let (one, two) = (mib(1), mib(2));
+        let one = mib(1);
+        let two = mib(2);
         let start = Instant::now();
         let puts = async { tokio::join!(place.put(&one), place.put(&two)) };
         let others = async {

@@ -69,7 +69,8 @@ fn upload_fails_over_when_backend_goes_down() {
 #[test]
 fn non_durable_backend_is_neither_counted_nor_used() {
     let mut world = World::new();
-    let (kept, lost) = (world.add_memory("kept"), world.add_memory("lost"));
+    let kept = world.add_memory("kept");
+    let lost = world.add_memory("lost");
     lost.set_durable(false);
     // Durability is read when the backend is opened, so add it again.
     world.add("lost", lost.clone());

@@ -187,7 +187,8 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
     world.start();
     let root = world.commit(&bytes(7, 40 * 32), &policy(""));
     world.until_verified(&root, "a");
-    let (all, place) = (blocks(&world, &root), Arc::clone(&places[0]));
+    let all = blocks(&world, &root);
+    let place = Arc::clone(&places[0]);
     world.stop();
     let calls = crate::replication::backend::calls::BackendCalls {
         bridge: world.bridge.clone(),

@@ -256,7 +256,8 @@ fn lost_remote_checkpoint_is_uploaded_again() {
         world.commit(&bytes(n, 10), &policy(""));
         session.checkpointer.checkpoint(false).unwrap();
     }
-    let (place, id) = (&places[0], "a".parse().unwrap());
+    let place = &places[0];
+    let id = "a".parse().unwrap();
     let whole = || !newest_name(&world, place).is_empty() && recovered(&world, place) == ["1", "2"];
     assert!(whole());
     // The disk is replaced, and the checkpointer is notified.
@@ -285,7 +286,8 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     let session = start(&world, VolumeId::random());
     world.commit(b"1", &policy(""));
     session.checkpointer.checkpoint(false).unwrap();
-    let (place, id) = (&places[0], "a".parse().unwrap());
+    let place = &places[0];
+    let id = "a".parse().unwrap();
     let is_good = |block: &Cid| {
         let read = world.bridge.wait(Duration::from_secs(5), place.get(block, None)).unwrap();
         read.is_ok_and(|data| cid::verify(block, &data) == cid::Verdict::Match)
@@ -326,7 +328,8 @@ fn recovery_rolls_back_unreplicated_content() {
         let ino = |tree: &Namespace, n| tree.lookup(Ino::ROOT, &name(n)).unwrap().ino;
         world.write(ino(&world.namespace, 1), b"new 1", &wishes);
         world.commit(b"new 2", &wishes);
-        let (from, to) = ((Ino::ROOT, &name(4)), (Ino::ROOT, &name(2)));
+        let from = (Ino::ROOT, &name(4));
+        let to = (Ino::ROOT, &name(2));
         let now = world.clock.now();
         let gone = world.namespace.rename(from, to, RenameMode::Replace, now).unwrap().unwrap();
         world.namespace.reap(gone.ino).unwrap();

@@ -160,7 +160,8 @@ fn failing_backend_does_not_block_others() {
     assert_eq!((tried.attempts, row.not_before), (1, tried.not_before));
     assert!(tried.not_before > clock.now() && tried.error.starts_with("a: "), "{tried:?}");
     // A repair on another backend runs immediately, without the clock advancing.
-    let (b, bad) = ("b".parse().unwrap(), Outcome::Bad(CopyState::Corrupt));
+    let b = "b".parse().unwrap();
+    let bad = Outcome::Bad(CopyState::Corrupt);
     world.replicator().shared_for_tests().record(&b, &[(root, bad)]).unwrap();
     eventually("the replica is repaired", || {
         world.state_at(&root, "b") != Some(CopyState::Corrupt)

@@ -34,8 +34,10 @@ fn world() -> World {
 
 /// Returns whether the content is satisfied or stuck.
 fn is_settled(world: &World, root: &Cid) -> bool {
-    let (machine, record) = (world.replicator().machine(), world.record(root));
-    let (places, policy) = (machine.places(), machine.policy_of(&record));
+    let machine = world.replicator().machine();
+    let record = world.record(root);
+    let places = machine.places();
+    let policy = machine.policy_of(&record);
     let content = Content { root, record: &record, policy: &policy };
     !matches!(plan(&content, &machine.moment(&places)).plan, Plan::Act(_))
 }

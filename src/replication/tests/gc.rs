@@ -279,10 +279,8 @@ fn interrupted_gc_leaves_no_dangling_links() {
         let live_file = volume.write(&bytes(seed, 3000), rules);
         let gone = volume.write(&bytes(seed + 1000, 30_000), rules);
         volume.world.until_drained();
-        let (live_file, dead) = (
-            blocks(&volume.world, &volume.files[&live_file]),
-            blocks(&volume.world, &volume.files[&gone]),
-        );
+        let live_file = blocks(&volume.world, &volume.files[&live_file]);
+        let dead = blocks(&volume.world, &volume.files[&gone]);
         volume.remove(gone);
         let mut cut = 0;
         eventually("a GC pass completes", || {
@@ -359,7 +357,8 @@ fn released_small_copies_are_deleted_in_batches() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(NOW));
     world.clock = Arc::clone(&clock) as _;
-    let (place, calls) = (Arc::new(MemoryBackend::new("a")), Arc::<AtomicU64>::default());
+    let place = Arc::new(MemoryBackend::new("a"));
+    let calls = Arc::<AtomicU64>::default();
     place.set_durable(true);
     let inner = Arc::clone(&place) as Arc<dyn Backend>;
     let counted = Arc::new(Wrapped::new(inner, Counts(Arc::clone(&calls))));
@@ -399,7 +398,8 @@ fn gc_refuses_backend_with_another_volume_or_session() {
     volume.remove(gone);
     volume.pass("a", Duration::ZERO).unwrap();
     let bridge = &volume.world.bridge;
-    let (other, id) = (format!("volumes/{}/manifest-1", VolumeId::random()), dead[0]);
+    let other = format!("volumes/{}/manifest-1", VolumeId::random());
+    let id = dead[0];
     bridge.block_on(places[0].put_name(&other, &id)).unwrap();
     let refused = volume.pass("a", Duration::ZERO).unwrap_err();
     assert!(refused.to_string().contains("also stores data there"), "{refused}");
@@ -420,7 +420,8 @@ fn stale_listing_deletes_no_live_block() {
     world.add("a", Arc::new(Wrapped::new(Arc::clone(&place) as _, old.clone())));
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
-    let (rules, data) = ("min=1,target=2,max=2", bytes(1, 4000));
+    let rules = "min=1,target=2,max=2";
+    let data = bytes(1, 4000);
     let file = volume.write(&data, rules);
     volume.settle();
     let all = blocks(&volume.world, &volume.files[&file]);
@@ -474,11 +475,13 @@ fn gc_refuses_backend_shared_with_other_writers() {
 #[test]
 fn release_keeps_blocks_of_rewritable_content() {
     let (mut volume, mut places) = Volume::new(&["a", "b"]);
-    let (shared, rules) = (bytes(1, 2000), "min=1,target=3,max=3");
+    let shared = bytes(1, 2000);
+    let rules = "min=1,target=3,max=3";
     let [live_file, gone] =
         [2, 3].map(|n| volume.write(&[shared.clone(), bytes(n, 1000)].concat(), rules));
     volume.settle();
-    let (live_file, gone) = (volume.files[&live_file], volume.remove(gone));
+    let live_file = volume.files[&live_file];
+    let gone = volume.remove(gone);
     places.push(volume.world.add_memory("c"));
     volume.world.registry.fleet().write().set_draining(&"a".parse().unwrap(), true);
     volume.world.replicator().replan().unwrap();
@@ -563,7 +566,8 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
     world.options.events = Events::new(Arc::clone(&world.namespace), time).unwrap();
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
-    let (collectors, done) = ([volume.collector(), volume.collector()], AtomicBool::new(false));
+    let collectors = [volume.collector(), volume.collector()];
+    let done = AtomicBool::new(false);
     let deleted = AtomicU64::new(0);
     let mut random = fastrand::Rng::with_seed(seed);
     std::thread::scope(|scope| {
@@ -571,7 +575,8 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
             .iter()
             .zip(["a", "b"])
             .map(|(collector, id)| {
-                let (done, deleted) = (&done, &deleted);
+                let done = &done;
+                let deleted = &deleted;
                 let id = id.parse::<BackendId>().unwrap();
                 scope.spawn(move || {
                     while !done.load(Ordering::Relaxed) {

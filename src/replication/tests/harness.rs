@@ -327,7 +327,8 @@ pub fn open_store(dir: &TempDir, index: &Arc<MemoryIndex>, budget: Option<u64>) 
 /// Polls until `holds` returns true, and panics after `PATIENCE`.
 #[track_caller]
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let (start, pace) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pace = Shutdown::default();
     while !holds() {
         assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
         assert!(!pace.wait(Duration::from_millis(2)));

@@ -151,7 +151,8 @@ fn requested_verification_repairs_bad_copy() {
     };
     let before = ["local", "a", "b"].map(|name| proven(&world, name));
     assert!(places[0].corrupt(&root));
-    let (machine, record) = (world.replicator().machine(), world.record(&root));
+    let machine = world.replicator().machine();
+    let record = world.record(&root);
     let request_count = || {
         machine.ask_for_proofs(&["local", "a", "b"].map(id), Job::Verify, (&root, &record), true)
     };
@@ -180,7 +181,8 @@ fn requested_verification_repairs_bad_copy() {
 
 /// Collects all pages, checking that each respects the limit.
 fn listed(world: &World, query: &PinQuery) -> Vec<Cid> {
-    let (mut query, mut found) = (query.clone(), Vec::new());
+    let mut query = query.clone();
+    let mut found = Vec::new();
     loop {
         let page = world.replicator().list_pins(&query).unwrap();
         assert!(page.pins.len() <= query.limit, "{page:?}");
@@ -410,7 +412,8 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
     };
     (0..count).map(move |n| {
         let mut copies = vec![copy("local", CopyState::Verified), copy("a", CopyState::Verified)];
-        let (short, bad) = (n % 10_000 == 1, n % 10_000 == 2);
+        let short = n % 10_000 == 1;
+        let bad = n % 10_000 == 2;
         if !short {
             copies.push(copy("b", if bad { CopyState::Corrupt } else { CopyState::Verified }));
         }

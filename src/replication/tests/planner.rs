@@ -109,7 +109,8 @@ fn full_survey_queues_under_replicated_pins() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, machine) = machine_in(dir.path());
     // Measure planning alone. One content in ten needs another replica.
-    let (mut took, mut short) = (Duration::ZERO, 0);
+    let mut took = Duration::ZERO;
+    let mut short = 0;
     let places = machine.places();
     let moment = machine.moment(&places);
     for start in (0..count).step_by(4096) {

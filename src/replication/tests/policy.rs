@@ -74,7 +74,8 @@ fn policies() -> impl Generator<Value = Policy> {
             exclude.retain(|id| !prefer.contains(id));
             if level == Level::Tiered || !tiers.is_empty() {
                 // Require one replica at every age. All tiers together need at most 10.
-                let (after, until) = (Duration::ZERO, None);
+                let after = Duration::ZERO;
+                let until = None;
                 let always =
                     TierRule { tier: "disk".into(), copies: 1, after, until, by: TierClock::Age };
                 tiers.insert(0, always);

@@ -68,7 +68,8 @@ fn a_name_resets_and_parts_after_it_override() {
 
 #[test]
 fn redefinition_updates_existing_policy_ids() {
-    let (book, mut kept) = (PolicyBook::default(), Vec::new());
+    let book = PolicyBook::default();
+    let mut kept = Vec::new();
     let base = Policy::default();
     book.define(&base, &definitions(&[("archive", "min=3")])).unwrap();
     let archive = number(&book, &mut kept, &["archive"]);
@@ -92,7 +93,8 @@ fn redefinition_updates_existing_policy_ids() {
 
 #[test]
 fn merged_policy_satisfies_every_input() {
-    let (book, mut kept) = (PolicyBook::default(), Vec::new());
+    let book = PolicyBook::default();
+    let mut kept = Vec::new();
     let base: Policy = "min=1,target=3,max=4".parse().unwrap();
     book.define(&base, &definitions(&[])).unwrap();
     let strict = number(&book, &mut kept, &["min=2,target=2,level=ALL,exclude=x/y,prefer=p"]);

@@ -144,7 +144,8 @@ fn untracked_corrupt_block_stays_without_ownership() {
 fn corrupt_blocks_are_replaced_and_never_served() {
     let (world, places, root, data) = elsewhere();
     let fence = Arc::new(Ownership::anonymous(VolumeId::random()));
-    let (id, backend) = ("a".parse().unwrap(), Arc::clone(&places[0]) as Arc<dyn Backend>);
+    let id = "a".parse().unwrap();
+    let backend = Arc::clone(&places[0]) as Arc<dyn Backend>;
     fence
         .acquire(&id, &Source { backend: &backend, bridge: &world.bridge }, &Claims::default())
         .unwrap();

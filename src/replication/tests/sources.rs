@@ -93,18 +93,21 @@ fn read_all(world: &World, root: &Cid, all: &[Cid]) {
 
 #[test]
 fn reads_prefer_fastest_measured_backend() {
-    let (a, b) = (memory("a"), memory("b"));
+    let a = memory("a");
+    let b = memory("b");
     let (world, root, all) = elsewhere(&[&a, &b], &[]);
     a.set_delay(Some(Duration::from_millis(40)));
     let before = (gets(&a), gets(&b));
     read_all(&world, &root, &all);
-    let (slow, quick) = (gets(&a) - before.0, gets(&b) - before.1);
+    let slow = gets(&a) - before.0;
+    let quick = gets(&b) - before.1;
     assert!(slow <= 3 && quick + slow >= all.len() as u64, "{slow} slow reads, {quick} fast reads");
 }
 
 #[test]
 fn cost_strategy_reads_from_cheapest_backend() {
-    let (a, b) = (memory("a"), memory("b"));
+    let a = memory("a");
+    let b = memory("b");
     let (world, root, all) = elsewhere(&[&a, &b], &[]);
     b.set_delay(Some(Duration::from_millis(10)));
     let dear = BackendSpec {
@@ -123,7 +126,8 @@ fn cost_strategy_reads_from_cheapest_backend() {
 
 #[test]
 fn reads_skip_backend_without_the_content() {
-    let (a, b) = (memory("a"), memory("b"));
+    let a = memory("a");
+    let b = memory("b");
     let (world, root, all) = elsewhere(&[&b], &[]);
     // The backend added now is empty. The one that holds the content is registered as `a`.
     a.set_durable(true);
@@ -136,7 +140,8 @@ fn reads_skip_backend_without_the_content() {
 #[test]
 fn corrupt_or_missing_block_demotes_backend() {
     for lost in [false, true] {
-        let (a, b) = (memory("a"), memory("b"));
+        let a = memory("a");
+        let b = memory("b");
         let (world, root, all) = elsewhere(&[&a, &b], &[]);
         b.set_delay(Some(Duration::from_millis(8)));
         for id in &all {
@@ -154,7 +159,8 @@ fn corrupt_or_missing_block_demotes_backend() {
 
 #[test]
 fn hung_backend_is_not_tried_for_every_block() {
-    let (a, b) = (memory("a"), memory("b"));
+    let a = memory("a");
+    let b = memory("b");
     let (mut world, root, all) = elsewhere(&[&a, &b], &[]);
     world.stop();
     world.disable_deadlines();
@@ -179,7 +185,8 @@ fn read_survives_any_fault_of_first_backend() {
         ("stalled", |place, _| place.set_delay(Some(Duration::from_hours(1)))),
     ];
     for (name, fail) in faults {
-        let (a, b) = (memory("a"), memory("b"));
+        let a = memory("a");
+        let b = memory("b");
         let (world, root, all) = elsewhere(&[&a, &b], &[]);
         let first = world.registry.sources(32, &Whereabouts::default(), false).remove(0).id;
         let places = [("a", &a), ("b", &b)];
@@ -219,7 +226,8 @@ fn reads_are_correct_under_random_faults() {
 
 #[test]
 fn content_download_is_parallel_and_bounded() {
-    let (a, watch) = (memory("a"), Arc::new(Watch::default()));
+    let a = memory("a");
+    let watch = Arc::new(Watch::default());
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let wrapped = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;
     let (world, root, all) = elsewhere(&[&a], &[wrapped]);
@@ -235,7 +243,8 @@ fn content_download_is_parallel_and_bounded() {
 
 #[test]
 fn prefetch_yields_to_demand_and_never_blocks() {
-    let (a, watch) = (memory("a"), Arc::new(Watch::default()));
+    let a = memory("a");
+    let watch = Arc::new(Watch::default());
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let watched = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;
     let (mut world, root, all) =
@@ -262,7 +271,8 @@ fn prefetch_yields_to_demand_and_never_blocks() {
 
 #[test]
 fn prefetch_is_bounded_in_bytes() {
-    let (a, watch) = (memory("a"), Arc::new(Watch::default()));
+    let a = memory("a");
+    let watch = Arc::new(Watch::default());
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let watched = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;
     let (mut world, root, all) = elsewhere(&[&a], &[watched]);

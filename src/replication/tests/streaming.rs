@@ -9,8 +9,8 @@ use crate::types::{BackendId, Timestamp};
 /// Returns the backends that are certain to be selected among `p0`, `p1`, … in these domains. Each
 /// has 1,000 bytes free, and the local store is in the domain `here`.
 fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
-    let (mut fleet, now) =
-        (Fleet::new("here".into(), Duration::from_mins(15)), Timestamp::default());
+    let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let now = Timestamp::default();
     for (n, domain) in domains.iter().enumerate() {
         let id: BackendId = format!("p{n}").parse().unwrap();
         let (settings, row) = Default::default();
@@ -26,7 +26,8 @@ fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
     for place in &mut all {
         place.space = Some((2000, 1000));
     }
-    let (places, policy) = (Places::new(all), policy.parse::<Policy>().unwrap());
+    let places = Places::new(all);
+    let policy = policy.parse::<Policy>().unwrap();
     let mut ids: Vec<&str> =
         certain(&policy, bytes, &places)?.into_iter().map(|place| place.id.as_str()).collect();
     ids.sort_unstable();

@@ -263,7 +263,8 @@ mod tests {
 
     #[test]
     fn downloads_are_cached_only_within_budget() {
-        let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let index = Arc::new(MemoryIndex::default());
         let store = open(dir.path(), &index, 16 << 20);
         // Report the evictor as stuck, so that `keep` does not wait.
         store.looked(true);
@@ -315,7 +316,8 @@ mod tests {
 
     #[test]
     fn crash_loses_only_cached_data_and_repair_works() {
-        let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let index = Arc::new(MemoryIndex::default());
         let store = open(dir.path(), &index, 16 << 20);
         store.sync(store.append(&[block(1, 4096)]).unwrap()).unwrap();
         let location = store.locate(&block(1, 4096).cid).unwrap();
@@ -328,7 +330,8 @@ mod tests {
         assert_eq!(store.keep(&block(2, 4096)).unwrap(), Kept::Cached);
         assert_eq!(store.get(&block(2, 4096).cid).unwrap(), Some(block(2, 4096).data));
         drop(store);
-        let (location, mut damaged) = (location.unwrap(), 0);
+        let location = location.unwrap();
+        let mut damaged = 0;
         for pack in std::fs::read_dir(dir.path().join("packs")).unwrap() {
             let path = pack.unwrap().path();
             let mut bytes = std::fs::read(&path).unwrap();
@@ -356,7 +359,8 @@ mod tests {
 
     #[test]
     fn recency_follows_reads_then_arrival_on_restart() {
-        let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let index = Arc::new(MemoryIndex::default());
         let store = open(dir.path(), &index, 16 << 20);
         let roots: Vec<Cid> = (0..3).map(|n| block(n, 2 << 20).cid).collect();
         for n in 0..3 {

@@ -195,7 +195,8 @@ impl Budget {
 
     /// Returns the time of the last known read, in microseconds since the Unix epoch.
     pub fn last_read(&self, root: &Cid) -> Option<u64> {
-        let (times, key) = (self.read_times.lock(), key(root));
+        let times = self.read_times.lock();
+        let key = key(root);
         times.newer.get(&key).or_else(|| times.older.get(&key)).copied()
     }
 }

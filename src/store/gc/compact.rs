@@ -90,7 +90,8 @@ fn choose(
         }
     }
     found.sort_by_key(|(garbage, id, _)| (std::cmp::Reverse(*garbage), *id));
-    let (mut entries, mut moved) = (0, 0);
+    let mut entries = 0;
+    let mut moved = 0;
     found.retain(|(_, id, usage)| {
         let bytes = if layout::kind(*id) == SegmentKind::Pack { usage.bytes } else { 0 };
         let fits = entries + usage.blocks <= ENTRIES_MAX && moved + bytes <= MOVED_MAX;

@@ -55,7 +55,8 @@ impl MarkSet {
             }
             u64::from_le_bytes(bytes)
         };
-        let (first, step) = (word(0), word(8) | 1);
+        let first = word(0);
+        let step = word(8) | 1;
         let bits = self.words.len() as u64 * 64;
         (0..HASHES).map(move |i| {
             let at = first.wrapping_add(step.wrapping_mul(i)) % bits;

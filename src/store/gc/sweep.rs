@@ -148,7 +148,9 @@ impl LocalStore {
     /// # Errors
     /// `Index`.
     pub fn unreferenced(&self, live: &dyn Fn(&Cid) -> bool) -> Result<(u64, u64)> {
-        let (mut blocks, mut bytes, mut after) = (0, 0, None);
+        let mut blocks = 0;
+        let mut bytes = 0;
+        let mut after = None;
         loop {
             let page = self.index.page(after.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok((blocks, bytes)) };
@@ -312,7 +314,8 @@ impl Collection<'_> {
         let before = file.stat().map_err(io)?;
         let end_of = |location: &Location| location.offset + u64::from(location.len);
         for run in locations.chunk_by(|a, b| end_of(a) == b.offset) {
-            let (first, last) = (&run[0], &run[run.len() - 1]);
+            let first = &run[0];
+            let last = &run[run.len() - 1];
             punch_pages(file.as_ref(), first.offset, end_of(last), before.len).map_err(io)?;
             failpoint::reach("store.collect.punched");
         }

@@ -135,7 +135,8 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
         let packs = std::fs::read_dir(dir.path().join("packs")).unwrap();
         packs.map(|pack| pack.unwrap().metadata().unwrap().blocks() * 512).sum()
     };
-    let (before, counted) = (on_disk(), used());
+    let before = on_disk();
+    let counted = used();
     let report = collect(&store, &|cid| live.contains(cid));
     assert!(report.bytes_moved > 400 * 1024, "{report:?}");
     let report = collect(&store, &|cid| live.contains(cid));
@@ -266,7 +267,9 @@ fn reads_during_gc_never_see_partial_blocks() {
     let mut removed = Vec::new();
     std::thread::scope(|scope| {
         for reader in 0..2 {
-            let (store, files, done) = (&store, &files, &done);
+            let store = &store;
+            let files = &files;
+            let done = &done;
             scope.spawn(move || {
                 let mut rng = fastrand::Rng::with_seed(reader);
                 while !done.load(Ordering::Relaxed) {
@@ -307,7 +310,8 @@ fn lend(store: &LocalStore, cids: &[Cid], indexes: &[u64], count: u64) -> Option
 fn passthrough_requires_an_exact_segment_match() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), &Arc::default());
-    let (a, b) = (seal(&store, 1, 3), seal(&store, 2, 3));
+    let a = seal(&store, 1, 3);
+    let b = seal(&store, 2, 3);
     for (what, cids, indexes, count) in [
         ("cut", &a[..2], &[0, 1][..], 2),
         ("longer", &a, &[0, 1, 2], 4),
@@ -323,7 +327,8 @@ fn passthrough_requires_an_exact_segment_match() {
 
 #[test]
 fn passthrough_segment_is_not_punched_until_reboot() {
-    let (dir, index) = (tempfile::tempdir().unwrap(), Arc::default());
+    let dir = tempfile::tempdir().unwrap();
+    let index = Arc::default();
     let store = open(dir.path(), &index);
     let cids = seal(&store, 1, 32);
     let file = lend(&store, &cids, &(0..32).collect::<Vec<_>>(), 32).unwrap();

@@ -29,7 +29,8 @@ fn cost(
     offset: u64,
     len: u64,
 ) -> u64 {
-    let (leaf, end) = (options.leaf_size, offset.saturating_add(len).min(base_size));
+    let leaf = options.leaf_size;
+    let end = offset.saturating_add(len).min(base_size);
     let below = offset / leaf..end.div_ceil(leaf);
     let whole = below.filter(|index| !has(*index)).count() as u64;
     len.saturating_add(whole.saturating_mul(leaf))

@@ -36,7 +36,8 @@ impl PageMap {
         if start >= end {
             return;
         }
-        let (first, last) = (start.div_ceil(self.per_leaf), end / self.per_leaf);
+        let first = start.div_ceil(self.per_leaf);
+        let last = end / self.per_leaf;
         if first >= last {
             return self.set_bits(start, end);
         }
@@ -54,7 +55,8 @@ impl PageMap {
             }
             let bits = self.leaves.entry(leaf).or_insert_with(|| vec![0; bytes]);
             let at = page % self.per_leaf;
-            let (byte, bit) = (&mut bits[(at / 8) as usize], 1 << (at % 8));
+            let byte = &mut bits[(at / 8) as usize];
+            let bit = 1 << (at % 8);
             self.pages += u64::from(*byte & bit == 0);
             *byte |= bit;
         }
@@ -148,7 +150,8 @@ impl PageMap {
     }
 
     fn bit(&self, page: u64) -> bool {
-        let (leaf, at) = (page / self.per_leaf, page % self.per_leaf);
+        let leaf = page / self.per_leaf;
+        let at = page % self.per_leaf;
         match self.leaves.get(&leaf) {
             Some(bits) => bits[(at / 8) as usize] & (1 << (at % 8)) != 0,
             None => self.run_of(leaf).is_some(),
@@ -290,7 +293,8 @@ mod tests {
             random % below
         };
         for _ in 0..400 {
-            let (mut map, mut pages) = (PageMap::new(4 * PAGE), vec![false; 80]);
+            let mut map = PageMap::new(4 * PAGE);
+            let mut pages = [false; 80];
             for _ in 0..12 {
                 let start = next(70);
                 let end = start + next(80 - start) + 1;

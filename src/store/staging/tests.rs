@@ -38,7 +38,8 @@ fn op() -> impl Strategy<Value = Op> {
 /// Checks that holes and data alternate up to the end, and that holes read as zeros.
 fn check_holes(staging: &Staging, model: &[u8], base: &Slice) {
     let len = model.len() as u64;
-    let (mut at, mut hole) = (0, 0);
+    let mut at = 0;
+    let mut hole = 0;
     while let Some(data) = staging.seek(at, false, base).unwrap() {
         assert!(data >= at && data < len);
         assert!(model[hole as usize..data as usize].iter().all(|byte| *byte == 0));
@@ -149,7 +150,8 @@ fn record_finds_data_after_sealing() {
     let mut staging = Staging::over(&store.staging_dir(), Ino(7), 40_000, options);
     staging.write_at(20_000, &[2; 5000], &base).unwrap();
     staging.sync().unwrap();
-    let (sizes, pages) = ((40_000, 40_000, 40_000), staging.pages());
+    let sizes = (40_000, 40_000, 40_000);
+    let pages = staging.pages();
     staging.complete_leaf(1, &base).unwrap();
     let mut leaf = Vec::new();
     staging.read_leaf(1, &mut leaf).unwrap();

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn every_spelling_parses() {
-        let (v0, v1) = (cid::v0(&cid::sha256(b"node")), cid::of_dag_pb(b"node"));
+        let v0 = cid::v0(&cid::sha256(b"node"));
+        let v1 = cid::of_dag_pb(b"node");
         let bases = [Base::Base32Upper, Base::Base36Lower, Base::Base58Btc, Base::Base16Lower];
         let mut bare = bases.map(|base| v1.to_string_of_base(base).unwrap()).to_vec();
         bare.extend([v0.to_string(), v1.to_string()]);

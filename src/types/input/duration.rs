@@ -58,11 +58,13 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
 
 /// Splits a duration into numbers and their units. Spaces, commas and `and` may separate terms.
 fn terms(text: &str) -> Result<Vec<(String, &str)>, &'static str> {
-    let (mut terms, mut rest) = (Vec::new(), text);
+    let mut terms = Vec::new();
+    let mut rest = text;
     while !rest.is_empty() {
         let (number, tail) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
         let unit_end = tail.find(|c: char| !c.is_alphabetic()).unwrap_or(tail.len());
-        let (number, (unit, tail)) = (number.trim(), tail.split_at(unit_end));
+        let number = number.trim();
+        let (unit, tail) = tail.split_at(unit_end);
         if number.contains(',') {
             return Err(AMBIGUOUS_COMMA);
         }

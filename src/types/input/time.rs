@@ -86,7 +86,8 @@ fn absolute(text: &str) -> Option<SignedDuration> {
 
 /// Returns a date, with or without a time of day, if `text` is one and names no zone.
 pub(crate) fn civil_time(text: &str) -> Option<DateTime> {
-    let (text, as_utc) = (text.trim().to_ascii_uppercase(), absolute(text.trim())?);
+    let as_utc = absolute(text.trim())?;
+    let text = text.trim().to_ascii_uppercase();
     let clock = text.split_once(['T', ' ']).map_or("", |(_, clock)| clock);
     let has_zone = clock.contains(['+', '-', 'Z', 'U', 'G', '[']) || text.ends_with('Z');
     EPOCH.checked_add(as_utc).ok().filter(|_| !has_zone)

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn lease_starts_at_second_miss_and_expires() {
-        let (negative_dentries, now) = (NegativeDentries::default(), Instant::now());
+        let negative_dentries = NegativeDentries::default();
+        let now = Instant::now();
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), None);
         assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now), Duration::ZERO);
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), Some(LEASE));

@@ -113,7 +113,9 @@ mod tests {
 
     #[test]
     fn only_the_last_reference_releases_an_orphan() {
-        let (table, ino, neighbour) = (References::default(), Ino(16), Ino(17));
+        let table = References::default();
+        let ino = Ino(16);
+        let neighbour = Ino(17);
         assert!(!table.retain_orphan(ino));
         for referenced in [ino, ino, ino, neighbour] {
             table.add(referenced);

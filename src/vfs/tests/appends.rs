@@ -17,7 +17,8 @@ struct Log {
 impl Log {
     fn new() -> Self {
         let world = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 0, 1 << 20);
-        let (vfs, name) = (world.vfs(), Name::new("log").unwrap());
+        let vfs = world.vfs();
+        let name = Name::new("log").unwrap();
         let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
         let id = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();
         let mut log = Self { world, ino, id, bytes: Vec::new() };
@@ -42,7 +43,8 @@ impl Log {
 
     /// Makes a random change, usually an append.
     fn change(&mut self, random: &mut fastrand::Rng) {
-        let (end, data) = (self.bytes.len(), vec![random.u8(1..); random.usize(1..3000)]);
+        let end = self.bytes.len();
+        let data = vec![random.u8(1..); random.usize(1..3000)];
         let near = end - random.usize(1..2000).min(end - 1);
         let vfs = self.world.vfs();
         match random.u8(..30) {
@@ -82,7 +84,8 @@ fn small_append_needs_one_flush_and_log_is_bounded() {
 #[test]
 fn synced_appends_survive_power_cut() {
     for seed in 0..60 {
-        let (mut log, mut random) = (Log::new(), fastrand::Rng::with_seed(seed));
+        let mut log = Log::new();
+        let mut random = fastrand::Rng::with_seed(seed);
         for _ in 0..random.u8(1..20) {
             (0..random.u8(1..4)).for_each(|_| log.change(&mut random));
             log.sync();

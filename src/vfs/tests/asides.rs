@@ -49,7 +49,8 @@ fn repeated_sync_and_truncate_uses_bounded_space() {
 #[test]
 fn sync_does_not_wait_for_other_file_deletion() {
     let world = world(Storage::Simulated);
-    let (vfs, disk) = (world.vfs(), world.disk().unwrap());
+    let vfs = world.vfs();
+    let disk = world.disk().unwrap();
     let (_, id) = make(&world, "large");
     vfs.write(id, 0, &vec![1; 2 << 20]).unwrap();
     vfs.fsync(id).unwrap();
@@ -84,7 +85,8 @@ fn recorded_staging_file_survives_gc() {
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
     cut(&world, ino);
-    let (vfs, namespace) = (world.vfs(), world.namespace());
+    let vfs = world.vfs();
+    let namespace = world.namespace();
     let named = || crate::replication::staged_files(namespace);
     let mut persist = || namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
     let collection = vfs.shared.store.begin_collection().unwrap();
@@ -111,7 +113,8 @@ fn missing_staging_file_affects_only_its_file() {
     let mut world = world(Storage::Embedded);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
-    let (staging, moved) = (world.path("store/staging"), world.path("away"));
+    let staging = world.path("store/staging");
+    let moved = world.path("away");
     std::fs::rename(&staging, &moved).unwrap();
     std::fs::create_dir(&staging).unwrap();
     let (other, id) = make(&world, "other");

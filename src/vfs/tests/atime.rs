@@ -81,7 +81,8 @@ fn reads_follow_relatime_rules() {
 #[test]
 fn atimes_are_deferred_and_survive_clean_shutdown() {
     let mut world = world();
-    let (one, two) = (make(&world, "one"), make(&world, "two"));
+    let one = make(&world, "one");
+    let two = make(&world, "two");
     let token = world.namespace().mark_count().unwrap();
     let at = pass(&world, 1);
     read(&world, one, false);
@@ -187,7 +188,8 @@ fn reported_times_never_go_backwards() {
                 last_reported.store(n, Ordering::SeqCst);
             }
         });
-        let (observe, world) = (&observe, &world);
+        let observe = &observe;
+        let world = &world;
         for opens in [false, false, true] {
             scope.spawn(move || {
                 while observe() {

@@ -44,7 +44,8 @@ fn tick_when_due(vfs: &Vfs) {
 #[test]
 fn open_files_survive_a_power_cut_without_being_hashed() {
     for seed in 0..60 {
-        let (mut world, mut random) = (local_world(), fastrand::Rng::with_seed(seed));
+        let mut world = local_world();
+        let mut random = fastrand::Rng::with_seed(seed);
         let (ino, mut id) = create(world.vfs(), Ino::ROOT, "file");
         let mut model = Vec::new();
         for _ in 0..3 {
@@ -90,7 +91,8 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
         let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };
         vfs.set_attributes(ino, &SetAttr { mtime: Some(Some(mtime)), ..SetAttr::default() })
             .unwrap();
-        let (from, to) = (name("part"), name("done"));
+        let from = name("part");
+        let to = name("done");
         vfs.rename((Ino::ROOT, &from), (Ino::ROOT, &to), RenameMode::Replace).unwrap();
         tick_when_due(vfs);
         world.cut_power(&mut fastrand::Rng::with_seed(seed));
@@ -131,7 +133,8 @@ fn replicating_an_open_file_hashes_only_what_changed() {
     let hashed_by_timed_commit = || {
         let late = Instant::now() + INTERVALS.replication * 3;
         assert_eq!(vfs.write.interval.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);
-        let (before, mut commits) = (vfs.hashed_bytes(), vfs.base.locks.watch_commits());
+        let before = vfs.hashed_bytes();
+        let mut commits = vfs.base.locks.watch_commits();
         tick_after(vfs, INTERVALS.replication);
         while vfs.write.interval.uncommitted().files > 0 {
             let ended = async { Ok::<_, crate::vfs::VfsError>(commits.changed().await.is_ok()) };

@@ -36,8 +36,10 @@ fn contents(world: &TestVolume, ino: Ino) -> Vec<u8> {
 #[test]
 fn each_open_handle_reports_failure_once() {
     let world = world("level=QUORUM");
-    let (vfs, ino) = (world.vfs(), make(&world));
-    let (first, second) = (open(&world, ino), open(&world, ino));
+    let vfs = world.vfs();
+    let ino = make(&world);
+    let first = open(&world, ino);
+    let second = open(&world, ino);
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
@@ -56,14 +58,16 @@ fn each_open_handle_reports_failure_once() {
 #[test]
 fn unreported_failure_goes_to_next_open() {
     let world = world("level=QUORUM,wait_on=fsync");
-    let (vfs, ino) = (world.vfs(), make(&world));
+    let vfs = world.vfs();
+    let ino = make(&world);
     let first = open(&world, ino);
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
     // The flush does not wait for the commit.
     vfs.flush(first).unwrap();
     vfs.release(first).unwrap();
-    let (state, pause) = (b"user.cairn.state", Shutdown::default());
+    let state = b"user.cairn.state";
+    let pause = Shutdown::default();
     while vfs.get_xattr(ino, state).unwrap() != b"error" {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
@@ -89,8 +93,10 @@ fn failed_sync_is_sticky_for_all_handles() {
         ("LOCAL_DURABILITY", "QUORUM"),
     ] {
         let mut world = world(&format!("level={level}"));
-        let (vfs, ino) = (world.vfs().clone(), make(&world));
-        let (first, second) = (open(&world, ino), open(&world, ino));
+        let vfs = world.vfs().clone();
+        let ino = make(&world);
+        let first = open(&world, ino);
+        let second = open(&world, ino);
         vfs.write(first, 0, &[1; 5000]).unwrap();
         vfs.fsync(first).unwrap();
         vfs.write(first, 0, &vec![2; 60_000]).unwrap();
@@ -115,9 +121,11 @@ fn failed_sync_is_sticky_for_all_handles() {
 #[test]
 fn mmap_writeback_is_kept_and_defers_error() {
     let world = world("level=QUORUM");
-    let (vfs, ino) = (world.vfs(), make(&world));
+    let vfs = world.vfs();
+    let ino = make(&world);
     let appends = OpenOptions { append: true, ..WRITE };
-    let (first, mapped) = (open(&world, ino), vfs.open_file(ino, appends).unwrap());
+    let first = open(&world, ino);
+    let mapped = vfs.open_file(ino, appends).unwrap();
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
@@ -131,13 +139,15 @@ fn mmap_writeback_is_kept_and_defers_error() {
 #[test]
 fn failed_commit_is_retried() {
     let world = world("level=QUORUM,wait_on=fsync");
-    let (vfs, ino) = (world.vfs(), make(&world));
+    let vfs = world.vfs();
+    let ino = make(&world);
     let id = open(&world, ino);
     vfs.write(id, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
     vfs.flush(id).unwrap();
     vfs.release(id).unwrap();
-    let (state, pause) = (b"user.cairn.state", Shutdown::default());
+    let state = b"user.cairn.state";
+    let pause = Shutdown::default();
     while vfs.get_xattr(ino, state).unwrap() != b"error" {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
@@ -167,7 +177,8 @@ fn shutdown_keeps_uncommitted_data_for_next_mount() {
 #[test]
 fn failed_change_keeps_reported_size() {
     let world = world("level=QUORUM,wait_on=fsync");
-    let (vfs, ino) = (world.vfs(), make(&world));
+    let vfs = world.vfs();
+    let ino = make(&world);
     let id = open(&world, ino);
     vfs.write(id, 0, &vec![7; 5_001]).unwrap();
     vfs.fsync(id).unwrap();
@@ -201,7 +212,8 @@ fn replace_row(world: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
 #[test]
 fn one_damaged_row_fails_no_other_file() {
     let world = world("level=QUORUM,wait_on=fsync");
-    let (vfs, mut files) = (world.vfs(), Vec::new());
+    let vfs = world.vfs();
+    let mut files = Vec::new();
     for n in 0..20 {
         let name = Name::new(format!("file{n}")).unwrap();
         let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;

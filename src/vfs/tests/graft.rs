@@ -16,8 +16,8 @@ fn kernel_caching_is_suspended_during_graft() {
     let before = made(&name("before"));
     assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 2);
     let seen_before = vfs.seen();
-    let (first, second) =
-        (vfs.begin_making(Ino::ROOT, &name("new")), vfs.begin_making(before, &name("new")));
+    let first = vfs.begin_making(Ino::ROOT, &name("new"));
+    let second = vfs.begin_making(before, &name("new"));
     let node = directory(world.clock.now());
     let ino =
         first.graft(Ino::ROOT, &name("new"), &node, &SetAttributes::default(), &[], None).unwrap();

@@ -41,7 +41,8 @@ fn wait_for_hashes(world: &TestVolume, bytes: u64) {
 
 #[test]
 fn hashed_stream_leaves_cache_unless_backend_needs_it() {
-    let (leaf, policy) = (u64::from(SMALL.chunk_size), "level=LOCAL_DURABILITY,wait_on=fsync");
+    let leaf = u64::from(SMALL.chunk_size);
+    let policy = "level=LOCAL_DURABILITY,wait_on=fsync";
     let alone = TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20);
     let copied = TestVolume::with_backend(Arc::new(MemoryBackend::new("place")), policy);
     for (world, expected) in [(alone, 64..136), (copied, 0..0)] {

@@ -11,7 +11,8 @@ const BY_ACCESS: &str = "min=1,target=1,max=2,level=LOCAL_DURABILITY,\
 
 fn world(policy: &str) -> (TestVolume, Ino) {
     let world = TestVolume::new(Storage::Embedded, policy, 1 << 20, 8 << 20);
-    let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
+    let vfs = world.vfs();
+    let name = Name::new("file").unwrap();
     let made = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
     let write = OpenOptions { write: true, ..OpenOptions::default() };
     let id = vfs.open_file(made.ino, write).unwrap();

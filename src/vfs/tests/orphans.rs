@@ -6,7 +6,8 @@ use crate::types::{FileKind, Ino, Name};
 #[test]
 fn reference_survives_unlink_not_removal_or_unmount() {
     let world = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
-    let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
+    let vfs = world.vfs();
+    let name = Name::new("file").unwrap();
     let referenced = || {
         vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
         vfs.orphans.lookup_referenced(Ino::ROOT, &name).unwrap().0

@@ -39,7 +39,8 @@ fn requested_policy(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
 
 #[track_caller]
 fn until_walked(vfs: &Vfs) {
-    let (start, pace) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pace = Shutdown::default();
     while !vfs.namespace().walks_due().unwrap().is_empty() {
         assert!(start.elapsed() < TIMEOUT, "the walk did not finish");
         assert!(!pace.wait(Duration::from_millis(1)));
@@ -117,7 +118,8 @@ fn concurrent_commits_get_latest_policy() {
             let moved = format!("f{}", n % 60);
             for (from, to) in [(dir, Ino::ROOT), (Ino::ROOT, dir)] {
                 // The file may not exist yet, or may be busy.
-                let (from, to) = ((from, &name(&moved)), (to, &name(&moved)));
+                let from = (from, &name(&moved));
+                let to = (to, &name(&moved));
                 vfs.rename(from, to, RenameMode::NoReplace).unwrap_or(());
             }
         }
@@ -138,13 +140,12 @@ fn concurrent_commits_get_latest_policy() {
 fn only_root_walk_lowers_shared_content_policy() {
     let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
-    let (a, b) = (
-        make(vfs, Ino::ROOT, "a", FileKind::Directory),
-        make(vfs, Ino::ROOT, "b", FileKind::Directory),
-    );
+    let a = make(vfs, Ino::ROOT, "a", FileKind::Directory);
+    let b = make(vfs, Ino::ROOT, "b", FileKind::Directory);
     vfs.set_policy_at(a, "target=4").unwrap();
     vfs.set_policy_at(b, "min=2,target=2").unwrap();
-    let (one, two) = (make(vfs, a, "f", FileKind::File), make(vfs, b, "f", FileKind::File));
+    let one = make(vfs, a, "f", FileKind::File);
+    let two = make(vfs, b, "f", FileKind::File);
     for file in [one, two] {
         write(vfs, file, b"the same in both");
     }

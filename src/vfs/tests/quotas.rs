@@ -65,7 +65,8 @@ fn uncommitted_writes_count_against_quota() {
     assert_eq!(errno(vfs.write(id, 100_000, &[1])), Errno::DQUOT);
     vfs.release(id).unwrap();
     // A copy that shares content uses no disk space, but its length counts against the quota.
-    let (second, from) = (make(vfs, top, "second", FileKind::File), open(vfs, file, false));
+    let second = make(vfs, top, "second", FileKind::File);
+    let from = open(vfs, file, false);
     vfs.commit_all().unwrap();
     let to = open(vfs, second, false);
     assert_eq!(errno(vfs.copy_range((from, 0), (to, 0), 100_000)), Errno::DQUOT);
@@ -177,7 +178,8 @@ fn concurrent_writers_fill_quota_exactly() {
             .map(|n| {
                 scope.spawn(move || {
                     let file = make(vfs, top, &format!("f{n}"), FileKind::File);
-                    let (id, mut at) = (open(vfs, file, false), 0);
+                    let id = open(vfs, file, false);
+                    let mut at = 0;
                     loop {
                         match vfs.write(id, at, &[n; 1_000]) {
                             Ok(size) => at = size,

@@ -64,7 +64,8 @@ impl Drop for Run {
 impl Run {
     fn new(seed: u64, storage: Storage) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
-        let (local, wait_on_close) = (random.bool(), random.bool());
+        let local = random.bool();
+        let wait_on_close = random.bool();
         let level = if local { "LOCAL_DURABILITY" } else { "QUORUM" };
         let wait = if wait_on_close { "close" } else { "fsync" };
         let memory = [0, 6000, 16_384, 1 << 20][random.usize(0..4)];
@@ -348,7 +349,8 @@ impl Run {
     fn read(&mut self) {
         let Some(at) = self.open_handle(false) else { return };
         let Handle { id, ino, .. } = self.handles[at];
-        let (offset, len) = (self.number(LONGEST), self.number(60_000) as usize);
+        let offset = self.number(LONGEST);
+        let len = self.number(60_000) as usize;
         let mut buffer = vec![9; len];
         let got = self.world.vfs().read(id, offset, &mut buffer);
         if let Some(count) = self.agree(format!("read {ino} {offset}+{len}"), got, Ok(())) {
@@ -414,8 +416,10 @@ impl Run {
         let (Some(from), Some(to)) = (self.open_handle(false), self.open_handle(false)) else {
             return;
         };
-        let (source, target) = (self.handles[from].ino, self.handles[to].ino);
-        let (id, to_id) = (self.handles[from].id, self.handles[to].id);
+        let source = self.handles[from].ino;
+        let target = self.handles[to].ino;
+        let id = self.handles[from].id;
+        let to_id = self.handles[to].id;
         let whole = self.random.bool();
         let offset = if whole { 0 } else { self.number(100_000) };
         let to_offset = if whole { 0 } else { self.number(100_000) };
@@ -443,7 +447,8 @@ impl Run {
     fn seek(&mut self) {
         let Some(at) = self.open_handle(false) else { return };
         let Handle { id, ino, .. } = self.handles[at];
-        let (offset, hole) = (self.number(LONGEST), self.random.bool());
+        let offset = self.number(LONGEST);
+        let hole = self.random.bool();
         let data = Arc::clone(&self.model.of(ino).data);
         let size = data.len() as u64;
         let found = self.world.vfs().seek(id, offset, hole);
@@ -515,7 +520,8 @@ impl Run {
     }
 
     fn rename(&mut self) {
-        let (from, to) = (self.pick_name(), self.pick_name());
+        let from = self.pick_name();
+        let to = self.pick_name();
         let mode = match self.random.u8(0..4) {
             0 => RenameMode::NoReplace,
             1 => RenameMode::Exchange,
@@ -527,7 +533,8 @@ impl Run {
     }
 
     fn link(&mut self) {
-        let (ino, (parent, name)) = (self.any(), self.pick_name());
+        let ino = self.any();
+        let (parent, name) = self.pick_name();
         if self.model.of(ino).nlink == 0 {
             return;
         }

@@ -54,7 +54,8 @@ impl Cold {
         vfs.fsync(id).unwrap();
         vfs.release(id).unwrap();
         let root = vfs.info(made.ino).unwrap().link.cid;
-        let (start, pace) = (std::time::Instant::now(), Shutdown::default());
+        let start = std::time::Instant::now();
+        let pace = Shutdown::default();
         let copied = || {
             let record = world.namespace().content(&root).unwrap().unwrap();
             let verified = |copy: &CopyRecord| copy.state == CopyState::Verified;
@@ -95,7 +96,9 @@ impl Cold {
     }
 
     fn try_read(&self, id: HandleId, at: usize, len: usize) -> (Result<Vec<u8>, VfsError>, usize) {
-        let (vfs, fetched, mut waits) = (self.world.vfs(), FetchedBlocks::default(), 0);
+        let vfs = self.world.vfs();
+        let fetched = FetchedBlocks::default();
+        let mut waits = 0;
         loop {
             let stepped = vfs.near(&fetched, || {
                 let mut buffer = vec![0; len];
@@ -119,7 +122,8 @@ impl Cold {
 /// Removes a DAG's blocks from the local store, and returns its numbers of nodes and leaves.
 fn lose(world: &TestVolume, root: &Cid) -> (usize, usize) {
     let store = &world.vfs().shared.store;
-    let (mut nodes, mut leaves) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut leaves = Vec::new();
     walk_post_order(
         root,
         &mut |_| Ok(true),

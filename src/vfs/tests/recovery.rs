@@ -91,7 +91,8 @@ fn difference(found: &Listing, wanted: &Listing) -> String {
     let mut lines = Vec::new();
     for path in found.keys().chain(wanted.keys()) {
         if found.get(path) != wanted.get(path) {
-            let (found, wanted) = (text(found, path), text(wanted, path));
+            let found = text(found, path);
+            let wanted = text(wanted, path);
             lines.push(format!("\n  {}: {found}, not {wanted}", path.escape_ascii()));
         }
     }
@@ -124,7 +125,8 @@ impl Run {
         }
         self.note("check");
         let vfs = Arc::clone(self.world.vfs());
-        let (found, wanted) = (listing(&vfs), self.model.listing());
+        let found = listing(&vfs);
+        let wanted = self.model.listing();
         assert!(found == wanted, "the tree differs:{}", difference(&found, &wanted));
         for ino in self.model.inos(FileKind::File) {
             let node = self.model.of(ino);

@@ -69,7 +69,8 @@ impl Fixture {
     }
 
     fn make(&self, name: &str) -> (Ino, HandleId) {
-        let (vfs, name) = (self.world.vfs(), Name::new(name).unwrap());
+        let vfs = self.world.vfs();
+        let name = Name::new(name).unwrap();
         let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
         let write = OpenOptions { write: true, ..OpenOptions::default() };
         (ino, vfs.open_file(ino, write).unwrap())

@@ -129,7 +129,8 @@ fn stat_does_not_block_during_commit() {
     let state = node.state.write();
     vfs.base.locks.mark_busy(&node, &state);
     assert_eq!(vfs.attributes(ino).unwrap().size, 5);
-    let (name, other) = (Name::new("file").unwrap(), Name::new("other").unwrap());
+    let name = Name::new("file").unwrap();
+    let other = Name::new("other").unwrap();
     assert_eq!(vfs.lookup(Ino::ROOT, &name).unwrap().1.size, 5);
     let fetched = FetchedBlocks::default();
     let mut read = [0; 9];
@@ -155,7 +156,8 @@ fn stat_does_not_block_during_commit() {
         wait(&mut || vfs.unlink(Ino::ROOT, &name).map(|()| 0)),
         wait(&mut || vfs.link(ino, Ino::ROOT, &other).map(|_| 0)),
         wait(&mut || {
-            let (from, to) = ((Ino::ROOT, &name), (Ino::ROOT, &other));
+            let from = (Ino::ROOT, &name);
+            let to = (Ino::ROOT, &other);
             vfs.rename(from, to, RenameMode::Replace).map(|()| 0)
         }),
         wait(&mut || vfs.set_xattr(ino, b"user.a", b"b", (false, false)).map(|()| 0)),
@@ -208,7 +210,8 @@ fn replicated_fsync_waits_for_names_and_contents() {
     let root = world.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
     assert!(!below.contains(&root));
     backend.around().0.store(false, Ordering::SeqCst);
-    let (start, pace) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pace = Shutdown::default();
     while let Err(error) = world.vfs().fsync(id) {
         assert!(start.elapsed() < super::support::volume::TIMEOUT, "{error}");
         // The retry backoff of the failed upload runs on the test clock.

@@ -40,7 +40,8 @@ mod tests {
     /// Returns the millisecond at which the batch is due if small files arrive every 10 ms until
     /// `end`.
     fn due(end: u64, large_at: Option<u64>) -> Option<u64> {
-        let (mut delay, start) = (BatchDelay::default(), Instant::now());
+        let mut delay = BatchDelay::default();
+        let start = Instant::now();
         (0..5000).step_by(10).find(|ms| {
             let now = start + Duration::from_millis(*ms);
             if *ms <= end {

@@ -176,7 +176,8 @@ impl CommitQueue {
         {
             self.wake.wait_for(&mut queue, left);
         }
-        let (mut batch, mut bytes): (Vec<CommitRequest>, u64) = (Vec::new(), 0);
+        let mut batch: Vec<CommitRequest> = Vec::new();
+        let mut bytes: u64 = 0;
         while let Some(request) = queue.waiting.pop_front() {
             let known = request.node.state.try_read().map(|s| (s.record().size, s.memory_bytes()));
             let large = known.is_none_or(|(size, _)| size > LARGE_BYTES);

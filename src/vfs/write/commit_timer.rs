@@ -45,7 +45,8 @@ impl CommitTimer {
         }
         let stop = Arc::clone(&self.stop);
         let run = move || {
-            let (mut stopped, mut failing) = (stop.requested.lock(), false);
+            let mut stopped = stop.requested.lock();
+            let mut failing = false;
             while !*stopped {
                 stop.changed.wait_for(&mut stopped, intervals.local / TICKS);
                 if *stopped {

@@ -83,7 +83,8 @@ pub(crate) fn open_backend_within(
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
     let deadline = spec.open_deadline(silence, create);
-    let (wanted, volume) = (spec.clone(), volume.to_owned());
+    let wanted = spec.clone();
+    let volume = volume.to_owned();
     let mountpoint = mountpoint.map(Path::to_owned);
     let work = move || {
         if create {

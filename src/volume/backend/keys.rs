@@ -50,7 +50,8 @@ fn with_storage<T: Send + 'static>(
     let late =
         move || BackendError::new(ErrorKind::Timeout, format!("no response within {deadline:?}"));
     let run = move || {
-        let (bridge, plain) = (Bridge::start(1).map_err(other)?, open_plain(&spec, create)?);
+        let bridge = Bridge::start(1).map_err(other)?;
+        let plain = open_plain(&spec, create)?;
         bridge.wait_unless_stalled(deadline, work(&plain)).map_err(|_| late())?
     };
     unless_stalled_blocking(deadline, run).map_err(other)?.unwrap_or_else(|| Err(late()))

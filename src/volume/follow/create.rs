@@ -33,7 +33,8 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
                 found.survey.volume
             )));
         };
-        let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
+        let namespace = new_namespace(dir)?;
+        let checkpoints = dir.join("checkpoints");
         head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
         let loaded = load_head(&head, (&namespace, &checkpoints), false).map_err(failed)?.recovered;
         // A follower reads patches from its own copy of the journal.

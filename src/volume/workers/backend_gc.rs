@@ -145,7 +145,8 @@ pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
     if report.deleted_blocks == 0 {
         return;
     }
-    let (blocks, bytes) = (report.deleted_blocks, ByteSize(report.deleted_bytes));
+    let blocks = report.deleted_blocks;
+    let bytes = ByteSize(report.deleted_bytes);
     let detail = format!("removed {blocks} unreferenced blocks, {bytes}");
     events.emit_at(EventKind::BlockCollected, id, id.as_str(), &detail);
     tracing::info!(backend = %id, blocks, %bytes, "collected garbage on the backend");

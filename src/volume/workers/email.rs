@@ -40,7 +40,8 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
         Ok(message) => message.formatted(),
         Err(error) => return HookResult::failed(format!("cannot compose the e-mail: {error}")),
     };
-    let (is_test, end) = (alert.alarm == AlarmKind::Test, Instant::now() + deadline);
+    let is_test = alert.alarm == AlarmKind::Test;
+    let end = Instant::now() + deadline;
     let submission =
         Arc::new(Submission { config, host, message, is_test, end, sent: Mutex::default() });
     let result = with_retries(deadline, || {
@@ -190,7 +191,9 @@ impl Submission {
             connection.command(Mail::new(Some(sender.clone()), Vec::new()))
         })?;
         // One wrong address or busy mailbox must not keep an alarm from the other recipients.
-        let (mut accepted, mut rejections, mut is_deferred) = (Vec::new(), Vec::new(), false);
+        let mut accepted = Vec::new();
+        let mut rejections = Vec::new();
+        let mut is_deferred = false;
         let mut sent = self.sent.lock().clone();
         for to in
             self.config.to.iter().map(|mailbox| &mailbox.email).filter(|to| !sent.contains(to))

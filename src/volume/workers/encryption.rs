@@ -44,7 +44,8 @@ pub(crate) fn pass(
 }
 
 pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
-    let (collector, registry) = (Arc::clone(&volume.collector), Arc::clone(&volume.registry));
+    let collector = Arc::clone(&volume.collector);
+    let registry = Arc::clone(&volume.registry);
     let keys = KeyStore::of_volume(&volume.dir);
     let schedule =
         Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());

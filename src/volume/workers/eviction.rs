@@ -133,7 +133,8 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
     if why.is_empty() {
         why.push("the rest is in use or kept (`cairn cache ls`)".to_owned());
     }
-    let (used, budget) = (ByteSize(used), ByteSize(budget));
+    let used = ByteSize(used);
+    let budget = ByteSize(budget);
     Some(format!("the cache uses {used}, over its budget of {budget}: {}", why.join(", ")))
 }
 

@@ -89,7 +89,8 @@ async fn run(hook: &HookConfig, message: &Payload) -> HookResult {
 /// Returns the first `MAX_OUTPUT_BYTES` of a stream, and reads and discards the rest.
 async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
-    let (mut kept, mut buffer) = (Vec::new(), [0u8; 1024]);
+    let mut kept = Vec::new();
+    let mut buffer = [0u8; 1024];
     while let Ok(count @ 1..) = stream.read(&mut buffer).await {
         let remaining = MAX_OUTPUT_BYTES - kept.len();
         kept.extend(buffer.iter().take(count.min(remaining)));
@@ -140,7 +141,9 @@ async fn run_command(
     };
     let pid = child.id().and_then(|id| i32::try_from(id).ok());
     let mut group = ProcessGroup(pid.and_then(rustix::process::Pid::from_raw));
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     // A command that does not read its input can still succeed.
     let input = tokio::spawn(async move {
         if let Some(mut stdin) = stdin
@@ -298,15 +301,18 @@ impl Hooks {
     fn deliver(&self, index: usize, notice: Notice) {
         let Some((hook, _)) = self.all.get(index) else { return };
         let message = message(&self.volume, &self.dir, &notice, &self.paths);
-        let (hook, running, sender) =
-            (Arc::clone(hook), Arc::clone(&self.running), self.deliveries.0.clone());
+        let hook = Arc::clone(hook);
+        let running = Arc::clone(&self.running);
+        let sender = self.deliveries.0.clone();
         self.bridge.spawn(async move {
             // The semaphore is never closed.
             let Ok(_one) = running.acquire().await else { return };
-            let (start, name) = (Instant::now(), hook_name(&hook));
+            let start = Instant::now();
+            let name = hook_name(&hook);
             let result = run(&hook, &message).await;
             let took_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let (alarm, answer) = (notice.fire.alarm.kind.as_str(), &result.answer);
+            let alarm = notice.fire.alarm.kind.as_str();
+            let answer = &result.answer;
             if result.outcome == "ok" {
                 tracing::info!(hook = name, alarm, took_ms, answer, "delivered an alarm");
             } else {

@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn activity_restarts_the_timer() {
-        let (clock, activity) = (ManualClock::default(), Activity::default());
+        let clock = ManualClock::default();
+        let activity = Activity::default();
         let mut timer = IdleTimer { activity: activity.clone(), last_active: clock.now() };
         let mut idle_after = |time| {
             clock.advance(time);

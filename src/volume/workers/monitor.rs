@@ -182,8 +182,8 @@ impl Monitor {
             reserve: (!volume.vfs.is_read_only()).then(|| space_reserve(volume.store.root())),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
-        let (mut detector, activity) =
-            (IdleDetector::new(volume), volume.registry.activity().clone());
+        let mut detector = IdleDetector::new(volume);
+        let activity = volume.registry.activity().clone();
         let budget = volume.memory.budget;
         Worker::new("cairn-watch").run(move || {
             while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { CHECK_INTERVAL }) {
@@ -326,7 +326,8 @@ impl Monitor {
         let bytes = self.namespace.holdings.bytes_without_holes();
         let limit = capacity.alarm_bytes.0;
         let message = || {
-            let (bytes, limit) = (ByteSize(bytes), ByteSize(limit));
+            let bytes = ByteSize(bytes);
+            let limit = ByteSize(limit);
             format!("{bytes} of files, capacity.alarm_bytes is {limit}; writes continue")
         };
         self.update_alarm(

@@ -70,8 +70,8 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
 /// Formats an error with its chain of causes, omitting the URL.
 fn describe_error(error: reqwest::Error) -> String {
     let error = error.without_url();
-    let (mut text, mut at): (String, Option<&dyn std::error::Error>) =
-        (error.to_string(), std::error::Error::source(&error));
+    let mut text: String = error.to_string();
+    let mut at: Option<&dyn std::error::Error> = std::error::Error::source(&error);
     while let Some(cause) = at {
         text = format!("{text}: {cause}");
         at = cause.source();

@@ -30,11 +30,13 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         let mut links: Vec<(String, Cid)> =
             children.iter().enumerate().map(|(n, child)| (format!("{n}"), child.cid)).collect();
         let sum = |of: fn(&Built) -> u64| children.iter().map(of).fold(0, u64::saturating_add);
-        let (entries, work) = (sum(|child| child.entries), sum(|child| child.work));
-        let (len, leaf) =
-            (links.len() as u64, |cid, size| Built { cid, size, entries: 0, work: 0 });
+        let entries = sum(|child| child.entries);
+        let work = sum(|child| child.work);
+        let len = links.len() as u64;
+        let leaf = |cid, size| Built { cid, size, entries: 0, work: 0 };
         let directory = |cid, names: u64| {
-            let (entries, work) = (entries.saturating_add(names), work.saturating_add(len));
+            let entries = entries.saturating_add(names);
+            let work = work.saturating_add(len);
             Built { cid, size: 0, entries, work }
         };
         root = match kind % 6 {

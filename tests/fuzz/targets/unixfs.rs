@@ -11,7 +11,8 @@ use cairnfs::types::{Cid, cid};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     assert_eq!(unescape_name(&escape_name(input)), input);
-    let (root, block) = (cid::of_dag_pb(input), Bytes::copy_from_slice(input));
+    let root = cid::of_dag_pb(input);
+    let block = Bytes::copy_from_slice(input);
     let Ok(node) = parse_node(&root, &block) else { return };
     if let Node::File { data, links, size, .. } = &node {
         assert_eq!(*size, data.len() as u64 + links.iter().map(|link| link.size).sum::<u64>());

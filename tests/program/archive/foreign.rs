@@ -94,7 +94,8 @@ fn pieces_are_whole_archives_that_combine_to_the_tree() {
     let world = World::mountable();
     let kubo = Kubo::new(&world);
     let mount = world.mount_new_volume(&[]);
-    let (root, set) = (export_set(&world, &mount), mount.text("set"));
+    let root = export_set(&world, &mount);
+    let set = mount.text("set");
     let export = |dir: &str, size: &str| {
         world.cairn(&["export", &set, "--pieces", dir, "--piece-size", size])
     };
@@ -110,8 +111,8 @@ fn pieces_are_whole_archives_that_combine_to_the_tree() {
         kubo.empty();
         for piece in pieces {
             let car = world.text(&format!("{dir}/{}.car", piece["piece_cid"].as_str().unwrap()));
-            let (len, padded) =
-                (fs::metadata(&car).unwrap().len(), piece["piece_size"].as_u64().unwrap());
+            let len = fs::metadata(&car).unwrap().len();
+            let padded = piece["piece_size"].as_u64().unwrap();
             assert!(piece["car_size"] == len && len <= padded / 128 * 127 && padded <= size);
             let verified = world.cairn(&["--json", "car", "verify", &car]).ok().json();
             assert_eq!(verified["roots"][0], piece["payload_cid"]);

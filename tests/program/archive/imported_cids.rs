@@ -85,10 +85,12 @@ fn trees_keep_their_cid_under_random_kubo_options() {
     let world = World::mountable();
     let kubo = Kubo::new(&world);
     let volume = world.volume(&["b"], POLICY);
-    let (mount, mut random) = (volume.mount(), Random::new(seed()));
+    let mount = volume.mount();
+    let mut random = Random::new(seed());
     let mut roots = Vec::new();
     for round in 0..crate::support::sized(1, 2) * HASHES.len() {
-        let (name, options) = (format!("t{round}"), random_options(round, &mut random));
+        let name = format!("t{round}");
+        let options = random_options(round, &mut random);
         println!("seed {}, {name}: {options:?}", seed());
         let options: Vec<&str> = options.iter().map(String::as_str).collect();
         let root = add(&kubo, &plant(&world, &name, &mut random), &options);
@@ -260,8 +262,8 @@ fn gateway_and_commands_accept_every_spelling() {
     world.cairn(&["import", &kubo.export(&root, "in.car"), &mount.text("set")]).ok();
     let spell =
         |cid: &str, base: &str| first_word(kubo.run(&["cid", "format", "-v1", "-b", base, cid]));
-    let (gateway, note) =
-        (Gateway::start(&world, &volume, &[]), cid_of(&world, &mount, "set/note"));
+    let gateway = Gateway::start(&world, &volume, &[]);
+    let note = cid_of(&world, &mount, "set/note");
     for base in ["base32", "base32upper", "base36", "base58btc"] {
         assert_eq!(gateway.get(&format!("/ipfs/{}/note", spell(&root, base))).2, b"note");
         let url = format!("https://gateway.example/ipfs/{}?filename=a", spell(&note, base));

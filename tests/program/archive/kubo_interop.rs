@@ -247,10 +247,8 @@ fn mode_and_time_of_unixfs_1_5_are_kept() {
     let car = kubo.export(added.stdout.trim(), "kept.car");
     world.cairn(&["import", &car, &mount.text("back")]).ok();
     for name in ["run", "sub", "sub/secret"] {
-        let (theirs, ours) = (
-            fs::metadata(tree.join(name)).unwrap(),
-            fs::metadata(mount.path("back").join(name)).unwrap(),
-        );
+        let theirs = fs::metadata(tree.join(name)).unwrap();
+        let ours = fs::metadata(mount.path("back").join(name)).unwrap();
         assert_eq!(ours.mode() & 0o7777, theirs.mode() & 0o7777, "mode of {name}");
         assert_eq!(
             (ours.mtime(), ours.mtime_nsec()),

@@ -83,7 +83,8 @@ fn archives_past_a_limit_are_refused() {
         ("8-eib", "file size", car(|dag, _| tower(dag, &[1; 1024], 2, 53))),
         ("claimed-size", "file size", car(|dag, x| dag.file(&[(x, 1 << 60)]))),
     ] {
-        let (path, limit) = (write(&world, name, &car), format!("({limit} limit)"));
+        let path = write(&world, name, &car);
+        let limit = format!("({limit} limit)");
         world.cairn(&["car", "verify", &path]).fails(1, &[&limit]);
         world.cairn(&["import", &path, &mount.text("to")]).fails(1, &[&limit]);
         assert!(is_clean(&mount), "{name}");
@@ -139,7 +140,8 @@ fn deep_sparse_and_repetitive_trees_are_imported() {
     assert_eq!(import("repeated", &car(|dag, x| nest(dag, x, 10, 3))), 1111);
     assert_eq!(fs::read(mount.path("repeated/9/0/5")).unwrap(), b"x");
     assert_eq!(import("sparse", &car(|dag, _| tower(dag, &vec![0; 1 << 20], 1024, 3))), 1);
-    let (sparse, mut end) = (fs::File::open(mount.path("sparse")).unwrap(), [1; 8]);
+    let sparse = fs::File::open(mount.path("sparse")).unwrap();
+    let mut end = [1; 8];
     sparse.read_exact_at(&mut end, (1 << 50) - 8).unwrap();
     assert_eq!((sparse.metadata().unwrap().len(), end), (1 << 50, [0; 8]));
     // Millions of entries are within the limits. Only verify, because importing takes minutes.
@@ -152,7 +154,8 @@ fn http_imports_and_pin_requests_have_the_same_limits() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
     let volume = world.volume_on(&[kubo.url("volume")], POLICY);
-    let (site, mut dag) = (HttpMount::new(&volume), Dag::default());
+    let site = HttpMount::new(&volume);
+    let mut dag = Dag::default();
     let admin = token(&volume, "admin", "admin");
     let x = dag.raw(b"x");
     let root = hamt_bomb(&mut dag, x);

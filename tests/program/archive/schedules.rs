@@ -94,7 +94,8 @@ fn scheduled_snapshots_expire_and_survive_gc_and_disk_loss() {
 fn scheduled_backups_skip_prune_and_catch_up() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
-    let (mount, target) = (volume.mount(), world.text("target"));
+    let mount = volume.mount();
+    let target = world.text("target");
     let backups = || {
         names(
             &world.cairn(&["--json", "backup", "ls", "--from", &target]).ok().json()["backups"],
@@ -135,7 +136,9 @@ fn scheduled_backups_skip_prune_and_catch_up() {
 fn missing_disk_and_damage_raise_alarms_until_they_are_fixed() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
-    let (mount, target, key) = (volume.mount(), world.text("usb"), world.text("key"));
+    let mount = volume.mount();
+    let target = world.text("usb");
+    let key = world.text("key");
     world.run_ok("age-keygen", &["-o", &key]);
     fs::write(mount.path("file"), "content").unwrap();
     add(&volume, &format!("usb backup --every 1d --to {target} --identity {key}")).ok();
@@ -176,7 +179,8 @@ fn missing_disk_and_damage_raise_alarms_until_they_are_fixed() {
 fn schedules_follow_edits_of_the_file() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
-    let (mount, file) = (volume.mount(), volume.dir.join("cairn.toml"));
+    let mount = volume.mount();
+    let file = volume.dir.join("cairn.toml");
     let template = fs::read_to_string(&file).unwrap();
     let write =
         |entry: &str| fs::write(&file, format!("{template}\n[[schedules]]\n{entry}")).unwrap();

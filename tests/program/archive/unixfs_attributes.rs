@@ -93,7 +93,8 @@ const SHARD: u64 = 5;
 
 /// Builds a 7-byte file with two raw leaves.
 fn two_leaves(builder: &mut Builder, extra: &[u8]) -> Cid {
-    let (one, two) = (builder.raw(b"1234"), builder.raw(b"567"));
+    let one = builder.raw(b"1234");
+    let two = builder.raw(b"567");
     let unixfs =
         [number(1, FILE), number(3, 7), number(4, 4), number(4, 3), extra.to_vec()].concat();
     builder.node(&[("", one, 4), ("", two, 3)], &unixfs)

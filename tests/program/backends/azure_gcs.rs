@@ -107,8 +107,8 @@ fn cloud_paginates_concurrent_list_count_and_delete() {
 #[test]
 fn concurrent_cloud_name_writes_are_atomic() {
     with_each(|_, cloud, bridge| {
-        let (one, two) =
-            (opened(&cloud.url("race", ""), true), opened(&cloud.url("race", ""), true));
+        let one = opened(&cloud.url("race", ""), true);
+        let two = opened(&cloud.url("race", ""), true);
         let cids: Vec<Cid> = (0..40).map(|n| block(n, 9).cid).collect();
         for pair in cids.chunks(2) {
             let both = async {

@@ -88,7 +88,8 @@ fn kubo_bit_flips_cause_no_bad_reads_or_loss() {
 fn cluster_bit_flips_cause_no_bad_reads_or_loss() {
     let world = World::mountable();
     let peers = ClusterPeer::start(&world, 1);
-    let (rest, kubo) = (Proxy::counting(peers[0].port), Proxy::counting(peers[0].proxy));
+    let rest = Proxy::counting(peers[0].port);
+    let kubo = Proxy::counting(peers[0].proxy);
     let url = format!(
         "ipfs-cluster://127.0.0.1:{}/bits?kubo=ipfs://127.0.0.1:{}&durable=1",
         rest.port(),

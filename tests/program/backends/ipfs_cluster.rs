@@ -53,7 +53,8 @@ fn cluster_passes_conformance_on_bad_network() {
     let world = World::new();
     let peers = ClusterPeer::start(&world, 2);
     let bridge = Bridge::start(2).unwrap();
-    let (rest, kubo) = (Proxy::start(peers[0].port), Proxy::start(peers[0].proxy));
+    let rest = Proxy::start(peers[0].port);
+    let kubo = Proxy::start(peers[0].proxy);
     let number = AtomicU64::new(0);
     let empty = || {
         let folder = format!("n{}", number.fetch_add(1, Ordering::Relaxed));
@@ -288,7 +289,8 @@ fn volume_survives_cluster_outage_and_recovers_from_it() {
         std::io::Write::write_all(&mut file, data).unwrap();
         file.sync_all().unwrap();
     };
-    let (first, second) = (data(2_500_000, 1), data(300_000, 2));
+    let first = data(2_500_000, 1);
+    let second = data(300_000, 2);
     write("first", &first);
     assert_eq!(volume.copies_at("cluster"), 1, "fsync should wait for the replica");
     // The file is readable through the second peer's Kubo.
@@ -338,7 +340,8 @@ fn cluster_peers_count_as_separate_copies() {
             peers[peer].kubo.port()
         )
     };
-    let (one, two) = (url(0), url(1));
+    let one = url(0);
+    let two = url(1);
     // A URL that names another peer's Kubo is rejected.
     let wrong = two.replace(&peers[1].kubo.port().to_string(), &peers[0].kubo.port().to_string());
     world.cairn(&["backend", "test", &wrong, "--make"]).fails(1, &["kubo=ipfs://HOST:5001"]);

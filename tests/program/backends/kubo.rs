@@ -75,7 +75,8 @@ fn kubo_gc_removes_only_deleted_blocks() {
     let mut kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&kubo, "");
-    let (kept, gone) = (content(1), content(2));
+    let kept = content(1);
+    let gone = content(2);
     // Put children before parents, with a GC run after each put.
     for part in kept.chunks(2) {
         wait(&bridge, place.put_many(part)).unwrap();
@@ -125,7 +126,8 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
     let world = World::new();
     let mut kubo = KuboDaemon::start(&world);
     let bridge = Bridge::start(2).unwrap();
-    let (one, two) = (backend(&kubo, "shared"), backend(&kubo, "shared"));
+    let one = backend(&kubo, "shared");
+    let two = backend(&kubo, "shared");
     let blocks: Vec<Block> =
         (0..300u32).map(|n| Block::raw(n.to_le_bytes().repeat(10).into())).collect();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
@@ -160,7 +162,8 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
             assert_eq!(found, wanted, "block {n}");
         }
     }
-    let (mut listed, mut from) = (0, None::<String>);
+    let mut listed = 0;
+    let mut from = None::<String>;
     loop {
         let page = wait(&bridge, anew.list(from.as_deref(), 1000)).unwrap();
         listed += page.blocks.len();

@@ -61,7 +61,8 @@ impl Source for PausingSource {
 /// Returns leaves that pause in the second inventory, a receiver that signals the pause, and a
 /// sender that resumes them.
 fn stopping(blocks: &[Block]) -> (Leaves, Receiver<()>, Sender<()>) {
-    let ((reached, stopped), (leave, go_on)) = (channel(), channel());
+    let (reached, stopped) = channel();
+    let (leave, go_on) = channel();
     let go_on = Mutex::new(go_on);
     let shelf = PausingSource { blocks: blocks.to_vec(), stop: 150, reached, go_on };
     let rows = blocks.iter().map(|block| (block.cid, LEN)).collect();
@@ -77,7 +78,9 @@ fn pins(kubo: &KuboDaemon<'_>) -> usize {
 fn gc_during_leaf_upload_removes_no_leaves() {
     let world = World::new();
     let kubo = KuboDaemon::start(&world);
-    let (bridge, place, blocks) = (Bridge::start(2).unwrap(), backend(&kubo.url("")), blocks());
+    let bridge = Bridge::start(2).unwrap();
+    let place = backend(&kubo.url(""));
+    let blocks = blocks();
     let (leaves, stopped, leave) = stopping(&blocks);
     std::thread::scope(|scope| {
         let put = scope.spawn(|| wait(&bridge, place.put_leaves(&leaves)));
@@ -104,7 +107,9 @@ fn gc_during_leaf_upload_removes_no_leaves() {
 fn aborted_leaf_upload_does_not_block_gc() {
     let world = World::new();
     let kubo = KuboDaemon::start(&world);
-    let (bridge, place, blocks) = (Bridge::start(2).unwrap(), backend(&kubo.url("")), blocks());
+    let bridge = Bridge::start(2).unwrap();
+    let place = backend(&kubo.url(""));
+    let blocks = blocks();
     let (leaves, stopped, leave) = stopping(&blocks);
     drop(leave);
     let error = wait(&bridge, place.put_leaves(&leaves)).unwrap_err();
@@ -154,7 +159,8 @@ fn import_only_token_is_sufficient() {
     fs::write(&path, "bearer:token\n").unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     let place = backend(&format!("{}?auth=file:{}", kubo.url(""), path.display()));
-    let (bridge, blocks) = (Bridge::start(2).unwrap(), blocks());
+    let bridge = Bridge::start(2).unwrap();
+    let blocks = blocks();
     let (leaves, _stopped, leave) = stopping(&blocks);
     leave.send(()).unwrap();
     assert!(place.leaves_from().is_some());

@@ -93,9 +93,10 @@ fn service_is_probed_through_its_gateway_not_kubo() {
     let world = World::new();
     let mut service = Service::start(&world);
     let bridge = Bridge::start(2).unwrap();
-    let (place, keeps) =
-        (backend(&service.url("g")), backend(&format!("{}&keep=1", service.url("k"))));
-    let (one, two) = (block(1, 300_000), block(2, 300_000));
+    let place = backend(&service.url("g"));
+    let keeps = backend(&format!("{}&keep=1", service.url("k")));
+    let one = block(1, 300_000);
+    let two = block(2, 300_000);
     wait(&bridge, place.put(&one)).unwrap();
     wait(&bridge, keeps.put(&two)).unwrap();
     // Blocks that the service has pinned need not remain in the client's Kubo.

@@ -96,7 +96,8 @@ fn s3_paginates_list_count_and_delete() {
             let place = opened(&store.url("many", "&packs=0&capacity=100kB"), true);
             let blocks: Vec<Block> = (0..1100).map(|n| block(n, 40)).collect();
             place.put_many(&blocks).await.unwrap();
-            let (mut seen, mut from) = (0, None::<String>);
+            let mut seen = 0;
+            let mut from = None::<String>;
             loop {
                 let page = place.list(from.as_deref(), 1050).await.unwrap();
                 seen += page.blocks.len();
@@ -166,8 +167,10 @@ fn bad_copy_is_overwritten_and_name_races_are_detected() {
     with_each(|world, store| {
         wait(async {
             let url = store.url("p", "&packs=0");
-            let (one, two) = (opened(&url, true), opened(&url, true));
-            let (whole, other) = (block(1, 1000), block(2, 10));
+            let one = opened(&url, true);
+            let two = opened(&url, true);
+            let whole = block(1, 1000);
+            let other = block(2, 10);
             one.put(&whole).await.unwrap();
             let text = whole.cid.to_string();
             let (key, _) =
@@ -178,7 +181,8 @@ fn bad_copy_is_overwritten_and_name_races_are_detected() {
             two.put(&whole).await.unwrap();
             assert_eq!(one.get(&whole.cid, None).await.unwrap(), whole.data);
             for n in 0..4u32 {
-                let (a, b) = (block(10 + n, 1).cid, block(20 + n, 1).cid);
+                let a = block(10 + n, 1).cid;
+                let b = block(20 + n, 1).cid;
                 let (first, second) =
                     tokio::join!(one.put_name("n/x", &a), two.put_name("n/x", &b));
                 assert!(first.is_ok() || second.is_ok(), "{first:?} {second:?}");
@@ -430,8 +434,12 @@ fn copied_bucket_works_as_directory_backend() {
 /// Creates a certificate for 127.0.0.1, its key, and the CA that signed it.
 pub fn certificates(dir: &Path) -> Option<(PathBuf, PathBuf, PathBuf)> {
     let at = |name: &str| dir.join(name).to_str().unwrap().to_owned();
-    let (ca, ca_key, request) = (at("ca.pem"), at("ca.key"), at("request"));
-    let (cert, key, extensions) = (at("cert.pem"), at("cert.key"), at("extensions"));
+    let ca = at("ca.pem");
+    let ca_key = at("ca.key");
+    let request = at("request");
+    let cert = at("cert.pem");
+    let key = at("cert.key");
+    let extensions = at("extensions");
     fs::write(&extensions, "subjectAltName=IP:127.0.0.1\nbasicConstraints=CA:FALSE\n").unwrap();
     let new = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"];
     let authority = ["-x509", "-subj", "/CN=test-authority", "-days", "2"];

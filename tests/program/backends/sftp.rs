@@ -60,8 +60,10 @@ impl FaultyProxy {
     fn to(server: u16) -> Self {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let (harmed, ended) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-        let (count, end) = (Arc::clone(&harmed), Arc::clone(&ended));
+        let harmed = Arc::<AtomicUsize>::default();
+        let ended = Arc::<AtomicBool>::default();
+        let count = Arc::clone(&harmed);
+        let end = Arc::clone(&ended);
         thread::spawn(move || {
             for (number, client) in socket.incoming().map_while(Result::ok).enumerate() {
                 if end.load(Ordering::Acquire) {
@@ -81,7 +83,8 @@ impl FaultyProxy {
                     (client.try_clone().unwrap(), upstream.try_clone().unwrap()),
                     (upstream, client),
                 ] {
-                    let (left, count) = (Arc::clone(&left), Arc::clone(&count));
+                    let left = Arc::clone(&left);
+                    let count = Arc::clone(&count);
                     thread::spawn(move || {
                         carry((&mut from, &mut to), harm, (&left, &count));
                         // Close the other direction too.
@@ -167,7 +170,8 @@ fn sftp_layout_matches_directory_backend() {
     let world = World::new();
     let server = Sshd::start(&world);
     let bridge = Bridge::start(2).unwrap();
-    let (far, path) = (backend(&server.url("place")), world.path("place"));
+    let far = backend(&server.url("place"));
+    let path = world.path("place");
     let near = backend(path.to_str().unwrap());
     assert_eq!(far.id(), near.id());
     // Include blocks larger than a packet, and several in the same shard.

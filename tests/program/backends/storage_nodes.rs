@@ -226,7 +226,8 @@ fn node_car_opens_in_other_tools() {
         let answer = client.get(url).bearer_auth(TOKEN).send().await.unwrap();
         answer.error_for_status().unwrap().bytes().await.unwrap()
     });
-    let (file, out) = (world.path("f7.car"), world.path("f7.out"));
+    let file = world.path("f7.car");
+    let out = world.path("f7.out");
     fs::write(&file, &car).unwrap();
     world.cairn(&["car", "verify", file.to_str().unwrap()]).ok();
     let mut unpack = world.command("ipfs-car");

@@ -70,8 +70,8 @@ fn self_signed_certificate_is_trusted_as_curl_trusts_it() {
         let front = TlsFront::start(&world, server.port(), &cert, &key);
         let url = server.url_by(front.port(), name, "").replacen("webdav:", "webdavs:", 1);
         for (ca, expected) in [(&cert, is_trusted), (&stranger, false)] {
-            let (ca, address) =
-                (ca.to_str().unwrap(), format!("https://127.0.0.1:{}/", front.port()));
+            let ca = ca.to_str().unwrap();
+            let address = format!("https://127.0.0.1:{}/", front.port());
             let curl = world.run("curl", &["-s", "--noproxy", "*", "--cacert", ca, &address]);
             let opened = open(&BackendSpec::parse(&format!("{url}&ca={ca}"), &[]).unwrap(), true);
             assert_eq!(

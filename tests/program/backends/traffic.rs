@@ -130,7 +130,8 @@ fn small_files_cost_a_request_each_and_are_read_together() {
 fn stream_is_uploaded_once_in_packs_and_not_read_back() {
     let world = World::mountable();
     let site = Site::start(&world, "");
-    let (mount, filler) = (site.mount(), Random::new(1).bytes(MIB - 4));
+    let mount = site.mount();
+    let filler = Random::new(1).bytes(MIB - 4);
     let leaf = |n: u32| [&n.to_le_bytes()[..], &filler].concat();
     let written = site.proxy.measure(|| {
         let mut file = File::create(mount.path("large")).unwrap();
@@ -141,7 +142,8 @@ fn stream_is_uploaded_once_in_packs_and_not_read_back() {
     assert!(written.requests <= 100 && written.up < 514 * MIB && written.down < MIB);
     let mount = site.remount_empty(mount);
     let read = site.proxy.measure(|| {
-        let (mut file, mut found) = (File::open(mount.path("large")).unwrap(), vec![0; MIB]);
+        let mut file = File::open(mount.path("large")).unwrap();
+        let mut found = vec![0; MIB];
         for n in 0..512 {
             file.read_exact(&mut found).unwrap();
             assert!(found == leaf(n));

@@ -21,7 +21,8 @@ impl HangingDirectory {
         if Command::new("bindfs").arg("--version").output().is_err() {
             cannot_run("bindfs is not installed");
         }
-        let (below, at) = (world.make_dir("below"), world.make_dir("hanging"));
+        let below = world.make_dir("below");
+        let at = world.make_dir("hanging");
         let mut command = Command::new("bindfs");
         let bindfs = command.arg("-f").args([&below, &at]).stdin(Stdio::null()).spawn().unwrap();
         let mounted = || {
@@ -401,7 +402,8 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
         os.pwrite(os.open(sys.argv[1], os.O_WRONLY), b'x' * 4096, 1052672)\n";
     let mut changer = start(&world, &["python3", "-c", change, &mount.text("a/b/base")]);
     assert!(ends_within(&mut changer, PATIENCE).unwrap().success());
-    let (mut last, mut same) = (0, 0);
+    let mut last = 0;
+    let mut same = 0;
     wait_until("all requests block", || {
         same = if answers() == last { same + 1 } else { 0 };
         last = answers();
@@ -478,7 +480,8 @@ fn blocked_writes_stay_within_memory_budget() {
     let mut busy = KillOnDrop([start(&world, &words)]);
     wait_until("all writes have started", || has_len(&told, WRITES as u64));
     let memory = || lost.status()["memory"].clone();
-    let (mut last, mut same) = (0, 0);
+    let mut last = 0;
+    let mut same = 0;
     wait_until("all writes block", || {
         let now = memory()["resident_bytes"].as_u64().unwrap() >> 20;
         same = if now == last { same + 1 } else { 0 };

@@ -59,7 +59,8 @@ fn webdav_servers_pass_conformance() {
 fn webdav_passes_conformance_on_bad_network() {
     let world = World::new();
     let server = DavServer::start(&world, DavKind::Rclone);
-    let (bridge, proxy) = (Bridge::start(2).unwrap(), Proxy::start(server.port()));
+    let bridge = Bridge::start(2).unwrap();
+    let proxy = Proxy::start(server.port());
     let count = AtomicU32::new(0);
     let make = || {
         let folder = format!("n{}", count.fetch_add(1, Ordering::Relaxed));
@@ -129,10 +130,12 @@ fn webdav_delete_survives_server_crash() {
 #[test]
 fn webdav_first_writer_wins_and_space_is_reported() {
     with_each(|_, server, bridge| {
-        let (one, two) = (opened(&server.url("n", ""), true), opened(&server.url("n", ""), true));
+        let one = opened(&server.url("n", ""), true);
+        let two = opened(&server.url("n", ""), true);
         assert_eq!(one.id(), two.id());
         for n in 0..10 {
-            let (a, b) = (block(n, 9).cid, block(n, 8).cid);
+            let a = block(n, 9).cid;
+            let b = block(n, 8).cid;
             let name = format!("v/n{n}");
             let both = async { tokio::join!(one.put_name(&name, &a), two.put_name(&name, &b)) };
             let ended = wait(bridge, both);

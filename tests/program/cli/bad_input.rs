@@ -75,7 +75,8 @@ fn nested_locations_are_refused() {
 #[test]
 fn read_only_backend_is_reported_and_others_continue() {
     let world = World::mountable();
-    let (b, c) = (world.backend_url("b"), format!("{}&read_only=1", world.backend_url("c")));
+    let b = world.backend_url("b");
+    let c = format!("{}&read_only=1", world.backend_url("c"));
     // Initialize the backend from a volume that has write access.
     world.cairn_ok(&[
         "init",

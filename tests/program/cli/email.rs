@@ -37,7 +37,8 @@ impl SmtpServer {
         else {
             cannot_run("aiosmtpd or openssl is missing (apt-get install python3-aiosmtpd openssl)");
         };
-        let (mailbox, secret) = (world.path("mailbox"), world.path("password"));
+        let mailbox = world.path("mailbox");
+        let secret = world.path("password");
         fs::write(&secret, format!("{PASSWORD}\n")).unwrap();
         fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
         let mut command = world.command(PYTHON);

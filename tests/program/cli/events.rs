@@ -139,7 +139,8 @@ fn configure(volume: &Volume<'_>, hooks: &str) {
 
 /// Takes a backend offline or restores it by renaming its directory.
 fn switch(world: &World, name: &str, on: bool) {
-    let (here, away) = (world.path(name), world.path(&format!("{name}-away")));
+    let here = world.path(name);
+    let away = world.path(&format!("{name}-away"));
     let (from, to) = if on { (away, here) } else { (here, away) };
     fs::rename(from, to).unwrap();
 }
@@ -148,7 +149,8 @@ fn switch(world: &World, name: &str, on: bool) {
 fn offline_backend_alarm_notifies_once_and_clears() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
-    let (script, told) = (world.path("tell"), world.path("told"));
+    let script = world.path("tell");
+    let told = world.path("told");
     let text = "#!/bin/sh\ncat >> \"$1\"\nenv >> \"$1.env\"\n";
     fs::write(&script, text).unwrap();
     make_executable(&script);
@@ -222,7 +224,8 @@ fn hook_test_reports_responses() {
     assert!(none.stderr.contains("[[hooks]]"), "{none:#?}");
     let answers = ["HTTP/1.1 503 Busy\r\n", "HTTP/1.1 204 No Content\r\n", "HTTP/1.1 401 No\r\n"];
     let server = Server::start(&answers);
-    let (token, left) = (world.path("token"), world.path("left"));
+    let token = world.path("token");
+    let left = world.path("left");
     fs::write(&token, "Bearer s3cret\n").unwrap();
     fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let slow = format!("sleep 60 & echo $! > {}; sleep 60", left.display());

@@ -68,8 +68,8 @@ impl<'w> Etcd<'w> {
     }
 
     pub fn restart(&mut self) {
-        let (mut command, peer) =
-            (self.world.command("etcd"), format!("http://127.0.0.1:{}", self.peer_port));
+        let mut command = self.world.command("etcd");
+        let peer = format!("http://127.0.0.1:{}", self.peer_port);
         member_arguments(&mut command, "only", &self.endpoint(), &peer, &format!("only={peer}"));
         command.args(&self.tls[0]);
         self.process = Some(Process::start(self.world, command, "etcd.log"));

@@ -94,7 +94,8 @@ impl Cluster<'_> {
         history: &History,
         random: &mut Random,
     ) -> Duration {
-        let (member, follower) = (ETCD.start + random.below(3), (leader + 1 + random.below(2)) % 3);
+        let member = ETCD.start + random.below(3);
+        let follower = (leader + 1 + random.below(2)) % 3;
         let mut start = Instant::now();
         match fault {
             Fault::Kill => self.kill(leader),
@@ -143,10 +144,13 @@ impl Cluster<'_> {
 }
 
 fn inject(cluster: &mut Cluster<'_>, history: &History, failovers: usize) {
-    let (mut random, mut deck) = (Random::new(seed()), Vec::new());
-    let (mut times, mut conflicts) = (BTreeMap::<Fault, Vec<Duration>>::new(), 0);
+    let mut random = Random::new(seed());
+    let mut deck = Vec::new();
+    let mut times = BTreeMap::<Fault, Vec<Duration>>::new();
+    let mut conflicts = 0;
     for round in 0..failovers {
-        let (leader, settled) = (cluster.settle(), Instant::now());
+        let leader = cluster.settle();
+        let settled = Instant::now();
         conflicts += cluster.resolve_conflicts(leader);
         wait_until("the leader acknowledges", || history.first_after(settled, None).is_some());
         pause(200 + random.below(800));

@@ -39,7 +39,9 @@ fn assert_follows(writer: &Mount<'_>, follower: &Mount<'_>, marker: &str) {
 fn change(top: &Path, random: &mut Random) -> std::io::Result<()> {
     let mut path =
         || top.join(["", "d0/", "d1/"][random.below(3)]).join(format!("f{}", random.below(5)));
-    let (one, other, directory) = (path(), path(), top.join(format!("d{}", random.below(3))));
+    let one = path();
+    let other = path();
+    let directory = top.join(format!("d{}", random.below(3)));
     let len = [0, 10, 5000, 3 << 20][random.below(4)];
     let open = || File::options().write(true).open(&one);
     match random.below(11) {
@@ -102,7 +104,8 @@ fn follower_matches_the_writer_through_checkpoints_and_restarts() {
     assert_read_only(fs::write(copy.path("new"), "x"));
 
     // The folder is a warm standby.
-    let (standby, at) = (world.folder("follower"), copy.text(""));
+    let standby = world.folder("follower");
+    let at = copy.text("");
     copy.umount().ok();
     standby.cairn(&["fsck"]).fails(2, &["on the writer"]);
     standby.cairn(&["mount", &at]).fails(5, &["in use"]);
@@ -121,7 +124,8 @@ fn follower_never_shows_a_later_change_without_an_earlier_one() {
     let world = World::mountable();
     let (_volume, mount) = writer(&world);
     let (_, copy) = follow(&world, &world.backend_url("b"), &[]);
-    let (at, rounds) = (mount.at.clone(), 150);
+    let at = mount.at.clone();
+    let rounds = 150;
     let writing = std::thread::spawn(move || {
         let mut log = File::create(at.join("log")).unwrap();
         for round in 1..=rounds {
@@ -279,7 +283,8 @@ fn crash_during_an_update_or_a_promotion_loses_nothing() {
 #[test]
 fn mistakes_are_explained() {
     let world = World::mountable();
-    let (url, at) = (world.backend_url("b"), world.make_dir("at"));
+    let url = world.backend_url("b");
+    let at = world.make_dir("at");
     let mount = |folder: &str, url: &str| {
         world.folder(folder).cairn(&["mount", at.to_str().unwrap(), "--follow", url])
     };

@@ -73,7 +73,8 @@ impl History {
             let Ok(mut log) = File::options().append(true).open(mount.join(LOG)) else { continue };
             let descriptor = self.next();
             while !self.stop.wait(PAUSE) {
-                let (number, start) = (self.next(), Instant::now());
+                let number = self.next();
+                let start = Instant::now();
                 self.writers.lock().unwrap().insert(number, node);
                 let written = write_synced(&path_of(mount, number), content(number))
                     .and_then(|()| log.write_all(format!("{number:9}\n").as_bytes()))

@@ -26,7 +26,8 @@ impl<'w> Network<'w> {
         if !rustix::process::geteuid().is_root() {
             cannot_run("only root creates network namespaces");
         }
-        let (network, switch) = (Self { world, hosts }, namespace("switch"));
+        let network = Self { world, hosts };
+        let switch = namespace("switch");
         network.ip(&format!("netns add {switch}"));
         network.ip(&format!("-n {switch} link add name hub up type bridge"));
         for host in 0..hosts {
@@ -61,7 +62,8 @@ impl<'w> Network<'w> {
     pub fn partition(&self, host: usize, others: impl IntoIterator<Item = usize>) {
         for other in others.into_iter().filter(|other| *other != host) {
             for (from, to) in [(host, other), (other, host)] {
-                let (from, to) = (namespace(from), address(to));
+                let from = namespace(from);
+                let to = address(to);
                 self.ip(&format!(
                     "-n {from} neighbour replace {to} lladdr {NOWHERE} dev eth0 nud permanent"
                 ));

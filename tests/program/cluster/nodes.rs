@@ -18,7 +18,8 @@ fn worker_takes_over_from_a_dead_leader_without_a_remount() {
     let a = site.mount("a", "master", &[]);
     let large = Random::new(1).bytes(5 << 20);
     write_synced(&a.path("large"), &large).unwrap();
-    let (b, c) = (site.mount("b", "worker", &[]), site.mount("c", "leecher", &[]));
+    let b = site.mount("b", "worker", &[]);
+    let c = site.mount("c", "leecher", &[]);
     site.await_states("c", &["leader", "follower", "follower"]);
     wait_until("every node is ok", || site.cairn("b", &["cluster", "status", "--check"]).code == 0);
     assert_read_only(fs::write(b.path("new"), "x"));
@@ -26,8 +27,8 @@ fn worker_takes_over_from_a_dead_leader_without_a_remount() {
     let stored = site.etcd.control(&["get", "--prefix", "/cairn/"]).ok().stdout;
     assert!(stored.contains("s3://") && !stored.contains(SECRET) && !stored.contains("auth="));
 
-    let (reader, epoch) =
-        (File::open(b.path("large")).unwrap(), site.status("b")["epoch"].as_u64());
+    let reader = File::open(b.path("large")).unwrap();
+    let epoch = site.status("b")["epoch"].as_u64();
     let mut log = File::create(a.path("log")).unwrap();
     log.write_all(b"acknowledged").and_then(|()| log.sync_all()).unwrap();
     a.kill();
@@ -104,7 +105,8 @@ fn promote_and_leave_lose_nothing() {
     site.init();
     let a = site.mount("a", "master", &[]);
     site.cairn("a", &["cluster", "leave"]).fails(5, &["no other node can take over"]);
-    let (b, c) = (site.mount("b", "worker", &[]), site.mount("c", "leecher", &[]));
+    let b = site.mount("b", "worker", &[]);
+    let c = site.mount("c", "leecher", &[]);
     site.cairn("a", &["cluster", "promote", "--node", "c"]).fails(2, &["is a leecher"]);
     site.cairn("a", &["cluster", "promote", "--node", "d"]).fails(3, &["its nodes: a, b, c"]);
     site.cairn("b", &["policy", "set", "max=7"]).ok();
@@ -143,8 +145,10 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
     let site = Site::start(&world);
     site.init();
     let a = site.mount("a", "master", &[]);
-    let (volume, b) = (world.folder("b"), site.mount("b", "worker", &["--http", "127.0.0.1:0"]));
-    let (http, admin) = (HttpMount::of(&volume, b), token(&volume, "admin", "admin"));
+    let volume = world.folder("b");
+    let b = site.mount("b", "worker", &["--http", "127.0.0.1:0"]);
+    let http = HttpMount::of(&volume, b);
+    let admin = token(&volume, "admin", "admin");
     let large = "0123456789".repeat(500_000);
     let put = http.by(&admin, Method::PUT, "/api/files/put", &large);
     assert_eq!(put.status, 201, "{}", put.body);
@@ -209,7 +213,8 @@ fn without_etcd_reads_continue_and_writes_resume_when_it_returns() {
     let mut site = Site::start(&world);
     site.settings.clear();
     site.init();
-    let (a, b) = (site.mount("a", "master", &[]), site.mount("b", "leecher", &[]));
+    let a = site.mount("a", "master", &[]);
+    let b = site.mount("b", "leecher", &[]);
     wait_until("the master writes", || write_synced(&a.path("before"), "before").is_ok());
     site.etcd.kill();
     site.await_states("b", &["standby", "follower"]);
@@ -234,7 +239,8 @@ fn failover_waits_for_every_backend_unless_it_is_forced() {
     let world = World::mountable();
     let site = Site::start(&world);
     site.init();
-    let (a, b) = (site.mount("a", "master", &[]), site.mount("b", "worker", &[]));
+    let a = site.mount("a", "master", &[]);
+    let b = site.mount("b", "worker", &[]);
     site.cairn("b", &["backend", "add", &world.backend_url("disk")]).ok();
     site.cairn("b", &["policy", "set", "min=2,target=2"]).ok();
     write_synced(&a.path("both"), "both").unwrap();
@@ -374,11 +380,12 @@ fn etcd_with_tls_client_certificates_and_a_user() {
     ] {
         etcd.control(&command.split(' ').collect::<Vec<_>>()).ok();
     }
-    let (right, wrong) =
-        (private("right", "cairn:right-password\n"), private("wrong", "cairn:wrong"));
+    let right = private("right", "cairn:right-password\n");
+    let wrong = private("wrong", "cairn:wrong");
     let base = format!("etcd+https://127.0.0.1:{}/lab?lease=60", etcd.port);
     let tls = format!("{base}&ca={cert}&cert={cert}&key={key}");
-    let (volume, at) = (world.volume(&["b"], ""), world.make_dir("at"));
+    let volume = world.volume(&["b"], "");
+    let at = world.make_dir("at");
     let join = |url: String| volume.cairn(&["mount", at.to_str().unwrap(), "--cluster", &url]);
     join(base.clone()).fails(5, &["set ca="]);
     join(format!("{base}&ca={cert}")).fails(5, &["etcd is unreachable"]);

@@ -195,7 +195,8 @@ fn corrupt_checkpoints_are_rewritten_not_uploaded() {
 fn missing_or_stale_metadata_is_refused_safely() {
     let world = World::mountable();
     let (volume, original) = filled(&world);
-    let (meta, old) = (volume.dir.join("meta"), world.path("old meta"));
+    let meta = volume.dir.join("meta");
+    let old = world.path("old meta");
     let mut copy = std::process::Command::new("cp");
     copy.arg("-a").arg(&meta).arg(&old);
     run(copy, std::time::Duration::from_mins(1)).ok();
@@ -293,7 +294,8 @@ fn bad_backend_blocks_are_replaced_never_served() {
     for (n, pair) in blocks.chunks(2).enumerate() {
         match (n % 3, pair) {
             (0, [one, two]) => {
-                let (first, second) = (fs::read(one).unwrap(), fs::read(two).unwrap());
+                let first = fs::read(one).unwrap();
+                let second = fs::read(two).unwrap();
                 fs::write(one, second).unwrap();
                 fs::write(two, first).unwrap();
             }

@@ -29,7 +29,8 @@ fn kills_keep_synced_data_and_clean_fsck() {
         let stop = AtomicBool::new(false);
         let (synced, done) = channel();
         std::thread::scope(|scope| {
-            let (mount, stop) = (&mount, &stop);
+            let mount = &mount;
+            let stop = &stop;
             scope.spawn(move || {
                 for number in 0.. {
                     if stop.load(Ordering::Acquire) {

@@ -108,7 +108,8 @@ impl<'w> Case<'w> {
         world.make_dir("mnt");
         let mut far = Writer::new(FAR, seed);
         far.ack = Ack::Remote;
-        let (near, random) = (Writer::new(NEAR, seed + 1), Random::new(seed + 2));
+        let near = Writer::new(NEAR, seed + 1);
+        let random = Random::new(seed + 2);
         Self { volume, writers: [far, near], random, half_empty: false, archives }
     }
 
@@ -303,7 +304,8 @@ impl<'w> Case<'w> {
     /// Runs the workload until backends acknowledge another sync, then kills the daemon.
     fn work_and_die(&mut self) {
         assert!(self.begin());
-        let (until, had) = (Instant::now() + PATIENCE, self.writers[0].acknowledged);
+        let until = Instant::now() + PATIENCE;
+        let had = self.writers[0].acknowledged;
         while self.writers[0].acknowledged == had && Instant::now() < until {
             let time = Duration::from_millis(50 + self.random.below(500) as u64);
             self.work(time);
@@ -361,7 +363,8 @@ impl<'w> Case<'w> {
 
 /// Checks that every block matches its CID and that every link target is present.
 async fn verify(name: &str, place: &dyn Backend) {
-    let (mut all, mut from) = (BTreeSet::new(), None::<String>);
+    let mut all = BTreeSet::new();
+    let mut from = None::<String>;
     loop {
         let page = place.list(from.as_deref(), 1000).await.unwrap();
         all.extend(page.blocks.into_iter().map(|(id, _)| id));
@@ -580,7 +583,8 @@ impl Case<'_> {
     fn comes_back_empty(&self) {
         let list = self.volume.cairn(&["--json", "backend", "list"]).ok().stdout;
         assert!(!list.contains("\"b2\""), "{list}");
-        let (dir, url) = (self.volume.world.path("b2"), self.url("b2"));
+        let dir = self.volume.world.path("b2");
+        let url = self.url("b2");
         fs::remove_dir_all(&dir).unwrap();
         self.volume.cairn(&["backend", "add", &url]).ok();
         wait_until("all files are replicated", || {
@@ -599,7 +603,8 @@ impl Case<'_> {
     /// Exports the tree and imports it alongside, which triggers the failpoint.
     fn import(&self) {
         let world = self.volume.world;
-        let (car, at) = (world.path("far.car"), self.at());
+        let car = world.path("far.car");
+        let at = self.at();
         let export = [Path::new("export"), &at.join(FAR), Path::new("-o"), &car];
         world.cairn(&export).ok();
         let died = world.cairn(&[Path::new("import"), &car, &at.join("imported")]);
@@ -681,8 +686,10 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
 fn repeated_disk_loss_keeps_acknowledged_data() {
     crate::support::require_fuse();
     let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
-    let (losses, seed) = (number("CAIRN_TEST_LOSSES"), number("CAIRN_TEST_SEED"));
-    let (losses, seed) = (losses.unwrap_or(6), seed.unwrap_or(1));
+    let losses = number("CAIRN_TEST_LOSSES");
+    let seed = number("CAIRN_TEST_SEED");
+    let losses = losses.unwrap_or(6);
+    let seed = seed.unwrap_or(1);
     eprintln!("seed {seed}");
     let world = World::new();
     let mut case = Case::new(&world, seed, None);

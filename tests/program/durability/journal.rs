@@ -69,7 +69,8 @@ fn log_and_kill(mount: Mount<'_>, count: usize) {
 #[test]
 fn random_edits_survive_crashes_and_disk_loss() {
     let world = World::mountable();
-    let (volume, mut random) = (volume(&world, &["b"]), Random::new(seed()));
+    let volume = volume(&world, &["b"]);
+    let mut random = Random::new(seed());
     let mut model = BTreeMap::from([("f0".to_owned(), random.bytes(2_500_000))]);
     let mut mount = volume.mount();
     fs::write(mount.path("f0"), &model["f0"]).unwrap();
@@ -152,9 +153,11 @@ fn close_makes_name_and_bytes_recoverable_from_each_kind() {
 fn crash_at_any_journal_step_keeps_acknowledged_writes() {
     for point in NAMES.iter().filter(|name| name.contains("journal.")) {
         let world = World::mountable();
-        let (volume, url) = (volume(&world, &["b"]), world.backend_url("b"));
+        let volume = volume(&world, &["b"]);
+        let url = world.backend_url("b");
         world.make_dir("mnt");
-        let (mut synced, mut output) = (3, String::new());
+        let mut synced = 3;
+        let mut output = String::new();
         log_and_kill(volume.mount(), synced);
         if point.starts_with("journal.replay.") {
             fs::remove_dir_all(&volume.dir).unwrap();
@@ -268,7 +271,8 @@ fn unsent_sealed_file_is_rebuilt_from_its_base_after_gc() {
     let world = World::mountable();
     let volume = volume(&world, &["b"]);
     volume.set(&["restore_points.interval_s=0"]);
-    let (mount, mut bytes) = (volume.mount(), content(7));
+    let mount = volume.mount();
+    let mut bytes = content(7);
     fs::write(mount.path("f"), &bytes).unwrap();
     // In another process, because each command below would close a copy of the descriptor.
     let mut holder = world.command("python3");
@@ -291,7 +295,8 @@ fn unsent_sealed_file_is_rebuilt_from_its_base_after_gc() {
 fn time_set_after_close_survives() {
     let world = World::mountable();
     let volume = volume(&world, &["b"]);
-    let (mount, time) = (volume.mount(), SystemTime::UNIX_EPOCH + Duration::from_secs(12_345));
+    let mount = volume.mount();
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(12_345);
     fs::write(mount.path("f"), "text").unwrap();
     File::open(mount.path("f")).unwrap().set_modified(time).unwrap();
     File::open(&mount.at).unwrap().sync_all().unwrap();

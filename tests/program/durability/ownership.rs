@@ -116,7 +116,8 @@ fn fenced_writer_fails_sync_and_keeps_unsent_data() {
 #[test]
 fn mount_helper_creates_volume_only_on_request() {
     let world = World::mountable();
-    let (volume, helper) = (world.folder("missing"), world.path("mount.cairn"));
+    let volume = world.folder("missing");
+    let helper = world.path("mount.cairn");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cairn"), &helper).unwrap();
     let at = world.make_dir("mnt");
     let mount = |options: &str| {

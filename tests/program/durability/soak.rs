@@ -62,7 +62,8 @@ struct FaultyBackend {
 impl FaultyBackend {
     fn new(world: &World) -> Self {
         crate::support::require_programs(&["bindfs", "python3"]);
-        let (place, disk) = (world.make_dir("b2"), world.make_dir("b2.disk"));
+        let place = world.make_dir("b2");
+        let disk = world.make_dir("b2.disk");
         let root = rustix::process::geteuid().is_root();
         let tmpfs = || {
             let mut command = Command::new("mount");
@@ -190,7 +191,8 @@ impl Drop for Soak<'_> {
 
 impl<'w> Soak<'w> {
     fn new(world: &'w World, seed: u64, is_encrypted: bool) -> Self {
-        let (second, policy) = (FaultyBackend::new(world), "min=2,target=3,max=3");
+        let second = FaultyBackend::new(world);
+        let policy = "min=2,target=3,max=3";
         let volume = if is_encrypted {
             world.encrypted_volume(&["b1", "b2"].map(|name| world.backend_url(name)), policy)
         } else {
@@ -215,7 +217,8 @@ impl<'w> Soak<'w> {
 
     fn mount_command(&self, level: Level) -> Command {
         self.volume.world.make_dir("mnt");
-        let (at, volume) = (self.at(), self.volume.text());
+        let at = self.at();
+        let volume = self.volume.text();
         let options = match level {
             Level::Local => "level=LOCAL_DURABILITY,on_degraded=queue",
             Level::Queue => "level=QUORUM,on_degraded=queue",
@@ -303,7 +306,8 @@ impl<'w> Soak<'w> {
         let stop = AtomicBool::new(false);
         let mut writers = std::mem::take(&mut self.writers);
         std::thread::scope(|scope| {
-            let (at, stop) = (&at, &stop);
+            let at = &at;
+            let stop = &stop;
             let work = writers.iter_mut().map(|writer| {
                 scope.spawn(move || {
                     let mut steps = 0u32;
@@ -477,7 +481,8 @@ fn what_fsync_acknowledged_survives_kill_9_on_encrypted_backends() {
 
 fn soak(cycles: u64, is_encrypted: bool) {
     let world = World::mountable();
-    let (cycles, seed) = (number("CAIRN_SOAK_CYCLES", cycles), number("CAIRN_SEED", 0x00ca_1127));
+    let cycles = number("CAIRN_SOAK_CYCLES", cycles);
+    let seed = number("CAIRN_SEED", 0x00ca_1127);
     eprintln!("CAIRN_SEED={seed}, {cycles} cycles");
     let start = Instant::now();
     let mut soak = Soak::new(&world, seed, is_encrypted);

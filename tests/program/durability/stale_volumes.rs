@@ -21,7 +21,8 @@ fn behind(world: &World) -> Volume<'_> {
 
 fn set_reachable(world: &World, reachable: bool) {
     for name in ["b", "c"] {
-        let (here, away) = (world.path(name), world.path(&format!("{name}.away")));
+        let here = world.path(name);
+        let away = world.path(&format!("{name}.away"));
         let (from, to) = if reachable { (away, here) } else { (here, away) };
         fs::rename(from, to).unwrap();
     }

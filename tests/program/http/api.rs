@@ -350,7 +350,8 @@ fn http_operations_are_audited() {
     let site = HttpMount::new(&volume);
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 300_000]).unwrap();
-    let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
+    let operator = token(&volume, "op", "operator");
+    let admin = token(&volume, "ann", "admin");
     let operate = |token: &str, body: Value| {
         changed(&site, token, Method::POST, "/api/replication/operation", &body)
     };
@@ -461,7 +462,8 @@ fn uploads_are_atomic_and_reads_support_ranges() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
-    let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
+    let operator = token(&volume, "op", "operator");
+    let admin = token(&volume, "ann", "admin");
     fs::create_dir(site.mount.path("d")).unwrap();
     let path = "/api/files/d/a%20b%ff";
     site.by(&operator, Method::PUT, path, "text").is(403, "forbidden");
@@ -677,7 +679,8 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
         cannot_run("openssl cannot be run");
     };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let (cert, key) = (world.path("cert.pem"), world.path("key.pem"));
+    let cert = world.path("cert.pem");
+    let key = world.path("key.pem");
     let renew = |(of, key_of, _): &(PathBuf, PathBuf, PathBuf)| {
         fs::copy(of, &cert).and_then(|_| fs::copy(key_of, &key)).unwrap();
     };

@@ -98,7 +98,8 @@ fn tree_and_backend_archives_round_trip() {
     fs::write(site.mount.path("empty"), "").unwrap();
     volume.cairn(&["sync"]).ok();
     let download = |path: &str, body: &serde_json::Value, to: &str| {
-        let (head, url) = (format!("Authorization: Bearer {admin}"), format!("{}{path}", site.url));
+        let head = format!("Authorization: Bearer {admin}");
+        let url = format!("{}{path}", site.url);
         let mut curl = world.command("curl");
         curl.args(["-fsS", "-H", &head, "--json", &body.to_string(), "-o", to, &url]);
         run(curl, Duration::from_mins(1)).ok();

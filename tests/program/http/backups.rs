@@ -14,10 +14,12 @@ fn backend_is_exported_and_imported_inside_the_backup_folder() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=2,max=3,prefer=b");
     let site = HttpMount::new(&volume);
-    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    let admin = token(&volume, "ann", "admin");
+    let operator = token(&volume, "bob", "operator");
     let post = |path: &str, body: Value| site.by(&admin, Method::POST, path, &body.to_string());
     let change = |path: &str, body: Value| changed(&site, &admin, Method::POST, path, &body);
-    let (export, operation) = ("/api/backup/b/export", "/api/backup/operation");
+    let export = "/api/backup/b/export";
+    let operation = "/api/backup/operation";
     make_tree(&world.path("source"));
     fs::write(world.path("source/letter"), "dear").unwrap();
     world.run_ok("cp", &["-aT", &world.text("source"), &site.mount.text("tree")]);
@@ -122,7 +124,8 @@ fn damaged_backup_is_reported_and_the_rest_is_imported() {
     fs::remove_dir_all(&volume.dir).unwrap();
     let volume = world.volume(&[], "min=1,target=1");
     volume.cairn(&["config", "set", &format!("backup.folders={}", world.text("backups"))]).ok();
-    let (site, body) = (HttpMount::new(&volume), json!({ "backup_path": "t", "to": "back" }));
+    let site = HttpMount::new(&volume);
+    let body = json!({ "backup_path": "t", "to": "back" });
     let imported = changed(
         &site,
         &token(&volume, "ann", "admin"),
@@ -145,7 +148,8 @@ fn schedules_and_versions_work_over_http() {
     // All points share one series of numbers.
     volume.disable_burst_points();
     let site = HttpMount::new(&volume);
-    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    let admin = token(&volume, "ann", "admin");
+    let operator = token(&volume, "bob", "operator");
     let get = |path: &str| site.by(&site.viewer, Method::GET, path, "").json();
     let put = |body: Value| {
         site.by(
@@ -155,7 +159,8 @@ fn schedules_and_versions_work_over_http() {
             &body.to_string(),
         )
     };
-    let (target, key) = (world.text("target"), world.text("key"));
+    let target = world.text("target");
+    let key = world.text("key");
     world.run_ok("age-keygen", &["-o", &key]);
     fs::write(site.mount.path("file"), "first").unwrap();
     put(json!({ "name": "x", "task": "backup", "every": "1d", "target": target }))

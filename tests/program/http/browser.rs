@@ -261,7 +261,8 @@ fn ui_works_by_keyboard_and_without_scripts() {
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     enter(&browser, &volume);
-    let (tab, enter_key) = ("\u{e004}", "\u{e007}");
+    let tab = "\u{e004}";
+    let enter_key = "\u{e007}";
     browser.press(&[tab]);
     assert_eq!(browser.run("return document.activeElement.className"), "skip");
     browser.press(&[enter_key]);

@@ -138,7 +138,8 @@ fn pages_render_without_scripts_and_respect_roles() {
         "/trends?span=week",
         "/api",
     ] {
-        let (seen, more) = (viewer.page(path), admin.page(path));
+        let seen = viewer.page(path);
+        let more = admin.page(path);
         for page in [&seen, &more] {
             assert!(page.contains("<h1") && page.len() < 200_000, "{path}");
             assert!(!page.contains(" style=") && !page.contains("<script>"), "{path}");

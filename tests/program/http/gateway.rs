@@ -62,7 +62,8 @@ impl Gateway {
                 request = request.header(*name, *value);
             }
             let answer = request.body(body.to_owned()).send().await.unwrap();
-            let (status, head) = (answer.status().as_u16(), answer.headers().clone());
+            let status = answer.status().as_u16();
+            let head = answer.headers().clone();
             (status, head, answer.bytes().await.unwrap().to_vec())
         })
     }
@@ -188,7 +189,8 @@ fn gateway_serves_cids_from_any_location() {
         let said = world.cairn(&["cid", mount.at.join(path).to_str().unwrap()]).ok().stdout;
         said.split_whitespace().next().unwrap().to_owned()
     };
-    let (dir, file) = (cid("d"), cid("d/long.bin"));
+    let dir = cid("d");
+    let file = cid("d/long.bin");
     let gateway = Gateway::start(&world, &volume, &[]);
     let (status, head, body) = gateway.get(&format!("/ipfs/{file}"));
     assert!(status == 200 && body == long());

@@ -14,7 +14,8 @@ fn snapshots_trash_quotas_gc_and_fsck_work_over_http() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
-    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    let admin = token(&volume, "ann", "admin");
+    let operator = token(&volume, "bob", "operator");
     let get = |path: &str| site.by(&site.viewer, Method::GET, path, "").json();
     let change = |method, path: &str, body: Value| changed(&site, &admin, method, path, &body);
     let post = |path: &str, body: Value| site.by(&admin, Method::POST, path, &body.to_string());

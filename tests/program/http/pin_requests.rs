@@ -53,7 +53,8 @@ fn kubo_pins_and_unpins_through_volume() {
     // A file replicated to Kubo can be shared publicly from its page.
     let to = volume.cairn(&["--json", "backend", "list"]).ok().json();
     let kubo = to.as_array().unwrap().iter().find(|one| one["kind"] == "kubo").unwrap();
-    let (small, id) = (here.join("small"), kubo["id"].as_str().unwrap());
+    let small = here.join("small");
+    let id = kubo["id"].as_str().unwrap();
     world.cairn(&["pin", "replicate", small.to_str().unwrap(), "--to", id, "--wait"]).ok();
     let page = site.by(&admin, Method::GET, "/file?path=pinned%2Fa%20tree%2Fsmall", "").body;
     assert!(page.contains("https://dweb.link/ipfs/Qm"), "{page}");
@@ -63,7 +64,8 @@ fn kubo_pins_and_unpins_through_volume() {
     assert!(listed.contains(&cid) && listed.contains("pinned"), "{listed}");
     // A pin whose files were removed from the volume is not reported as pinned.
     let all = ask(Method::GET, "/psa/pins?status=pinned,failed", "").json();
-    let (id, path) = (&all["results"][0]["requestid"], &all["results"][0]["info"]["path"]);
+    let id = &all["results"][0]["requestid"];
+    let path = &all["results"][0]["info"]["path"];
     assert_eq!((&all["count"], path), (&1.into(), &"pinned/a tree".into()), "{all}");
     assert!(!all["results"][0]["delegates"].as_array().unwrap().is_empty());
     let moved = site.mount.path("moved");
@@ -81,7 +83,8 @@ fn kubo_pins_and_unpins_through_volume() {
     );
     fs::rename(&moved, &here).unwrap();
     assert_eq!(ask(Method::GET, &one, "").json()["status"], "pinned");
-    let (folder, away) = (site.mount.path("pinned"), site.mount.path("away"));
+    let folder = site.mount.path("pinned");
+    let away = site.mount.path("away");
     fs::rename(&folder, &away).unwrap();
     assert_eq!(ask(Method::GET, &one, "").json()["status"], "failed");
     fs::rename(&away, &folder).unwrap();

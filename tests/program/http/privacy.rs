@@ -98,7 +98,8 @@ fn gateway(volume: &Volume<'_>, more: &[&str]) -> Gateway {
 /// Returns an identity CID that inlines a directory node linking to `target`.
 fn inline_directory(target: &str) -> Cid {
     let link = Link { cid: target.parse().unwrap(), size: 0, tsize: 0 };
-    let (entries, mut node) = (vec![DirectoryEntry { name: "x".into(), link }], Vec::new());
+    let entries = vec![DirectoryEntry { name: "x".into(), link }];
+    let mut node = Vec::new();
     build_directory(&Profile::UNIXFS_V1_2025, entries, &mut |_, data| {
         node = data.to_vec();
         Ok(())
@@ -115,7 +116,8 @@ fn gateway_hides_private_files_from_other_users() {
     fill(&mount);
     let server = gateway(&volume, &[]);
     let get = |path: &str| curl(&world, &format!("{}{path}", server.url));
-    let (root, closed) = (cid(&mount, ""), cid(&mount, "closed/sub"));
+    let root = cid(&mount, "");
+    let closed = cid(&mount, "closed/sub");
     let mut by_cid = vec![format!("{root}/"), format!("{closed}/")];
     for name in PRIVATE_FILES {
         assert_ne!(as_nobody(&world, "cat", &[&mount.text(name)]).code, 0, "{name}");
@@ -139,7 +141,8 @@ fn gateway_hides_private_files_from_other_users() {
         assert_eq!(get(path).0, 403, "{path}");
     }
     // A wrong guess of a file's content gets the same response as a correct one.
-    let (own, absent) = (cid(&mount, "own"), Block::raw("guess".into()).cid.to_string());
+    let own = cid(&mount, "own");
+    let absent = Block::raw("guess".into()).cid.to_string();
     let response = |cid: &str| get(&format!("/ipfs/{cid}")).1.replace(cid, "");
     assert_eq!(response(&own), response(&absent));
     // A proxy running as the owner forwards other users' requests.

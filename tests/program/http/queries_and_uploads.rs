@@ -47,8 +47,8 @@ fn form_upload_adds_files_to_directory() {
         let head = [("authorization", admin.as_str()), kind];
         site.ask(Method::POST, path, &head, &(parts.concat() + "--edge--\r\n"))
     };
-    let (one, two) =
-        (part("; filename=\"one\"", "1"), part("; filename=\"C:\\in\\two\"", "2\r\n3"));
+    let one = part("; filename=\"one\"", "1");
+    let two = part("; filename=\"C:\\in\\two\"", "2\r\n3");
     let added = send("/api/files/d%20e", &[one.clone(), part("; filename=\"\"", ""), two]);
     assert_eq!(added.status, 201, "{}", added.body);
     let added = added.json();

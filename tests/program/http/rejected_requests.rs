@@ -11,7 +11,8 @@ fn client_rejected_mid_upload_receives_error() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);
-    let (admin, viewer) = (token(&volume, "ann", "admin"), token(&volume, "eve", "viewer"));
+    let admin = token(&volume, "ann", "admin");
+    let viewer = token(&volume, "eve", "viewer");
     fs::write(site.mount.path("file"), "it stands there").unwrap();
     let long = "more than any buffer on the way holds ".repeat(200_000);
     for _ in 0..10 {

@@ -63,7 +63,8 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
         ["jobs", "tokens", "snapshots", "quotas", "policies", "replication/settings"]
             .map(|list| get(&format!("/api/{list}")))
     };
-    let (before, document) = (state(), get("/api/openapi.json"));
+    let before = state();
+    let document = get("/api/openapi.json");
     let reference = include_str!("../../../src/docs/reference/api.md");
     for (method, template, operation) in operations(&document) {
         let row = format!("| `{method} {template}` |");

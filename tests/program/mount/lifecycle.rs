@@ -16,8 +16,10 @@ fn is_mounted(at: &Path) -> bool {
 fn mount_creates_volume_and_is_ready_on_return() {
     let world = World::mountable();
     let at = world.make_dir("mnt");
-    let (volume, backend) = (world.path("v"), world.backend_url("b"));
-    let (at_text, volume) = (at.to_str().unwrap(), volume.to_str().unwrap());
+    let volume = world.path("v");
+    let backend = world.backend_url("b");
+    let at_text = at.to_str().unwrap();
+    let volume = volume.to_str().unwrap();
     world.cairn(&["mount", at_text, "--volume", volume, "--backend", &backend]).ok();
     assert!(is_mounted(&at));
     fs::write(at.join("file"), b"x").unwrap();
@@ -138,7 +140,8 @@ fn options_of_a_mount_override_the_policy_for_this_mount() {
 fn mount_8_invokes_mount_cairn() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
-    let (at, helper) = (world.make_dir("mnt"), world.path("mount.cairn"));
+    let at = world.make_dir("mnt");
+    let helper = world.path("mount.cairn");
     let options = "rw,noatime,nodiratime,norelatime,nostrictatime,nosymfollow,silent,user";
     // Install as a symlink and as a copy, which has no other name to identify it.
     let binary = env!("CARGO_BIN_EXE_cairn");
@@ -329,7 +332,8 @@ fn cid_is_available_under_another_profile() {
     fs::write(mount.path("hello"), b"hello world\n").unwrap();
     std::os::unix::fs::symlink("hello", mount.path("link")).unwrap();
     let cid = |words: &[&str]| world.cairn(words).ok().stdout.split(' ').next().unwrap().to_owned();
-    let (hello, link) = (mount.text("hello"), mount.text("link"));
+    let hello = mount.text("hello");
+    let link = mount.text("link");
     assert_eq!(
         cid(&["cid", &hello]),
         "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4"

@@ -29,7 +29,8 @@ impl Share {
     /// Runs a FUSE server in the foreground, on the folder `stored`.
     fn serve(world: &World, program: &str, words: &[&str]) -> Self {
         require_programs(&[program]);
-        let (stored, at) = (world.make_dir("stored"), world.make_dir("share"));
+        let stored = world.make_dir("stored");
+        let at = world.make_dir("share");
         let server = world.command(program).args(words).args([&stored, &at]).spawn().unwrap();
         let share = Self { at, server: Some(server) };
         wait_until("the share is mounted", || is_mounted(&share.at));
@@ -91,7 +92,8 @@ fn assert_backends_work(world: &World, read_from: &str) {
 fn volume_on_exfat_is_refused_up_front() {
     let world = World::mountable();
     let share = Share::exfat(&world);
-    let (volume, at) = (world.folder("share/volume"), world.make_dir("mnt"));
+    let volume = world.folder("share/volume");
+    let at = world.make_dir("mnt");
     let reason = ["does not support Unix sockets", "use this disk as a backend"];
     volume.cairn(&["mount", "mnt", "--backend", &world.backend_url("b")]).fails(1, &reason);
     assert_eq!(fs::read_dir(&share.at).unwrap().count(), 0);
@@ -158,7 +160,8 @@ fn backend_needs_no_links_locks_or_directory_sync() {
     let faults = ["fsync,syncfs,renameat2:error=EINVAL", "linkat:error=EACCES"];
     let init = ["init", "--volume", "volume", "--backend", &url];
     with_faults(&world, &faults, &["share", "share/b"], &init).ok();
-    let (old, new) = (world.path("share/b/tmp/old"), world.path("share/b/tmp/new"));
+    let old = world.path("share/b/tmp/old");
+    let new = world.path("share/b/tmp/new");
     fs::File::create(&old).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     fs::write(&new, b"in use").unwrap();
     let faults = ["flock:error=ENOLCK", "fallocate,fchmod,syncfs,linkat:error=EOPNOTSUPP"];

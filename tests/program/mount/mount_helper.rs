@@ -12,7 +12,8 @@ const POLICY: &str = "min=1,target=1,max=1";
 
 /// Runs the helper for `volume` and the mountpoint `mnt`.
 fn helper(volume: &Volume<'_>, words: &[&str]) -> Run {
-    let (world, link) = (volume.world, volume.world.path("mount.cairn"));
+    let world = volume.world;
+    let link = volume.world.path("mount.cairn");
     if !link.exists() {
         std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cairn"), &link).unwrap();
     }
@@ -82,7 +83,8 @@ fn mount_goes_into_the_given_namespace() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("only root enters a mount namespace");
     }
-    let (volume, at) = (world.volume(&[], POLICY), world.make_dir("mnt"));
+    let volume = world.volume(&[], POLICY);
+    let at = world.make_dir("mnt");
     helper(&volume, &["-N", "/dev/null"]).fails(1, &["cannot enter the mount namespace"]);
     // A new namespace copies the mounts of other tests, and would keep their daemons alive.
     let script = "for m in $(findmnt -rno TARGET | grep cairn-test- | sort -r); do \
@@ -140,8 +142,9 @@ fn failed_mount_says_why_and_leaves_nothing() {
 #[test]
 fn daemon_outlives_the_command_that_started_it() {
     let world = World::mountable();
-    let (volume, at, pipe) =
-        (world.volume(&[], POLICY), world.make_dir("mnt"), world.path("ready"));
+    let volume = world.volume(&[], POLICY);
+    let at = world.make_dir("mnt");
+    let pipe = world.path("ready");
     // A killed `cairn mount` leaves its pipe without a reader.
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0)
         .unwrap();

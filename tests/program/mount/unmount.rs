@@ -218,7 +218,8 @@ fn volume_remounts_after_any_shutdown_during_writes() {
             continue;
         }
         let mount = volume.mount();
-        let (pid, at) = (mount.pid(), mount.at.clone());
+        let pid = mount.pid();
+        let at = mount.at.clone();
         let name = format!("{way:?}");
         let mut synced = File::create(mount.path(&name)).unwrap();
         synced.write_all(name.as_bytes()).unwrap();

@@ -27,7 +27,8 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
     if !rustix::process::geteuid().is_root() || !is_open {
         cannot_run("needs root, and /dev/fuse open to ordinary users");
     }
-    let (home, at) = (world.path(""), world.make_dir("mnt"));
+    let home = world.path("");
+    let at = world.make_dir("mnt");
     // The build directory may be closed to other users.
     fs::copy(env!("CARGO_BIN_EXE_cairn"), world.path("cairn")).unwrap();
     [&home, &at].into_iter().for_each(|path| chown(path, Some(USER), Some(USER)).unwrap());

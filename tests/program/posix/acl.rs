@@ -51,7 +51,8 @@ fn acls_match_local_disk() {
     let world = setup();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
-    let (ours, disk) = (mount.path("story"), world.make_dir("story"));
+    let ours = mount.path("story");
+    let disk = world.make_dir("story");
     fs::create_dir(&ours).unwrap();
     let told = story(&world, &ours);
     assert_eq!(told, story(&world, &disk));

@@ -145,8 +145,8 @@ fn df_reports_underlying_disk() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
-    let (inside, outside) =
-        (rustix::fs::statvfs(&mount.at).unwrap(), rustix::fs::statvfs(&volume.dir).unwrap());
+    let inside = rustix::fs::statvfs(&mount.at).unwrap();
+    let outside = rustix::fs::statvfs(&volume.dir).unwrap();
     let size = inside.f_blocks * inside.f_frsize;
     // Exclude blocks reserved for root, which files cannot use.
     let kept_back = outside.f_bfree - outside.f_bavail;

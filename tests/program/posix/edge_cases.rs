@@ -272,7 +272,8 @@ fn appending_processes_lose_no_line() {
     let mut next = BTreeMap::new();
     for line in text.lines() {
         let mut words = line.split(' ');
-        let (writer, number) = (words.next().unwrap(), words.next().unwrap());
+        let writer = words.next().unwrap();
+        let number = words.next().unwrap();
         assert_eq!(words.collect::<Vec<_>>().join(" "), "and some words to make the line longer");
         let expected = next.entry(writer.to_owned()).or_insert(0);
         assert_eq!(number.parse::<u32>().unwrap(), *expected, "record order of writer {writer}");
@@ -300,7 +301,9 @@ fn concurrent_directory_renames_form_no_loop() {
     println!("seed {seed}");
     std::thread::scope(|scope| {
         for thread in 0..8 {
-            let (roots, top, moved) = (&roots, &top, &moved);
+            let roots = &roots;
+            let top = &top;
+            let moved = &moved;
             scope.spawn(move || {
                 let mut random = fastrand::Rng::with_seed(seed + thread);
                 for _ in 0..400 {
@@ -321,7 +324,8 @@ fn concurrent_directory_renames_form_no_loop() {
     });
     drop((roots, top));
     // Every directory must be reachable from the root exactly once.
-    let (mut dirs, mut found) = (vec![mount.at.clone()], BTreeSet::new());
+    let mut dirs = vec![mount.at.clone()];
+    let mut found = BTreeSet::new();
     while let Some(dir) = dirs.pop() {
         assert!(dir.components().count() < 64, "{}", dir.display());
         for entry in fs::read_dir(&dir).unwrap() {

@@ -88,7 +88,8 @@ fn appends_of_two_handles_are_all_kept() {
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let open = || OpenOptions::new().append(true).create(true).open(mount.path("log")).unwrap();
-    let (mut a, mut b) = (open(), open());
+    let mut a = open();
+    let mut b = open();
     for _ in 0..500 {
         a.write_all(b"a line of a\n").unwrap();
         b.write_all(b"a line of b\n").unwrap();
@@ -251,7 +252,8 @@ fn copy_file_range_copies_between_and_within_files() {
     let from = File::open(mount.path("from")).unwrap();
     let to =
         OpenOptions::new().write(true).create(true).truncate(true).open(mount.path("to")).unwrap();
-    let (mut at, mut out) = (1_000u64, 0u64);
+    let mut at = 1_000u64;
+    let mut out = 0u64;
     while out < 2_000_000 {
         let left = usize::try_from(2_000_000 - out).unwrap();
         let copied =
@@ -304,8 +306,11 @@ fn partial_copy_is_chunked_and_whole_copy_is_not() {
     volume.cairn(&["sync"]).ok();
     let from = File::open(mount.path("from")).unwrap();
     let make = |name| File::create(mount.path(name)).unwrap();
-    let (part, whole) = (make("part"), make("whole"));
-    let (mut at, mut out, mut calls) = (1_000u64, 0u64, 0);
+    let part = make("part");
+    let whole = make("whole");
+    let mut at = 1_000u64;
+    let mut out = 0u64;
+    let mut calls = 0;
     while at < LEN as u64 {
         let copied =
             rustix::fs::copy_file_range(&from, Some(&mut at), &part, Some(&mut out), LEN).unwrap();
@@ -314,7 +319,8 @@ fn partial_copy_is_chunked_and_whole_copy_is_not() {
     }
     // A call may copy less than requested, because a commit in progress ends it early.
     assert!((3..=17).contains(&calls), "{calls} calls");
-    let (mut at, mut out) = (0, 0);
+    let mut at = 0;
+    let mut out = 0;
     let copied = rustix::fs::copy_file_range(&from, Some(&mut at), &whole, Some(&mut out), LEN);
     assert_eq!(copied, Ok(LEN));
     drop((part, whole));

@@ -174,7 +174,8 @@ fn long_walk_gets_attributes_only_when_used() {
         mount.umount().ok();
         lookups
     };
-    let (names, sizes) = (["-name", "*"], ["-size", "0"]);
+    let names = ["-name", "*"];
+    let sizes = ["-size", "0"];
     assert!(lookups_of(&[sizes]) < 1000, "readdirplus should avoid lookups");
     assert!(
         lookups_of(&[names, sizes]) > 3000,
@@ -216,7 +217,8 @@ fn repeated_misses_are_cached() {
 fn creation_invalidates_negative_lookup() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
-    let (site, admin) = (HttpMount::new(&volume), token(&volume, "writer", "admin"));
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "writer", "admin");
     let appears = |name: &str, make: &dyn Fn(&str)| {
         let path = site.mount.path(name);
         (0..5).for_each(|_| assert!(!path.try_exists().unwrap()));
@@ -224,7 +226,8 @@ fn creation_invalidates_negative_lookup() {
         assert!(path.exists(), "{name}");
     };
     let cairn = |words: &[&str]| drop(world.cairn(words).ok());
-    let (top, file) = (site.mount.text(""), site.mount.text("file"));
+    let top = site.mount.text("");
+    let file = site.mount.text("file");
     appears("file", &|at| fs::write(at, [7; 5000]).unwrap());
     appears("linked", &|at| fs::hard_link(&file, at).unwrap());
     appears("renamed", &|at| fs::rename(site.mount.path("linked"), at).unwrap());

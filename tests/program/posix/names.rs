@@ -69,7 +69,8 @@ fn rename_whiteout_supports_overlayfs() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("an overlay needs root");
     }
-    let (lower, merged) = (world.make_dir("lower"), world.make_dir("merged"));
+    let lower = world.make_dir("lower");
+    let merged = world.make_dir("merged");
     for name in ["gone", "moved", "changed", "same"] {
         fs::write(lower.join(name), name).unwrap();
     }
@@ -77,7 +78,8 @@ fn rename_whiteout_supports_overlayfs() {
     fs::create_dir(mount.path("upper")).unwrap();
     fs::create_dir(mount.path("work")).unwrap();
     let overlay = |mount: &Mount<'_>| {
-        let (upper, work) = (mount.text("upper"), mount.text("work"));
+        let upper = mount.text("upper");
+        let work = mount.text("work");
         let options = format!("lowerdir={},upperdir={upper},workdir={work}", lower.display());
         world
             .command("mount")
@@ -138,8 +140,8 @@ fn hard_links_share_bytes_and_count() {
     fs::hard_link(mount.path("one"), mount.path("two")).unwrap();
     fs::write(mount.path("two"), b"second").unwrap();
     assert_eq!(fs::read(mount.path("one")).unwrap(), b"second");
-    let (one, two) =
-        (fs::metadata(mount.path("one")).unwrap(), fs::metadata(mount.path("two")).unwrap());
+    let one = fs::metadata(mount.path("one")).unwrap();
+    let two = fs::metadata(mount.path("two")).unwrap();
     assert_eq!((one.ino(), one.nlink()), (two.ino(), 2));
     fs::remove_file(mount.path("one")).unwrap();
     assert_eq!(fs::read(mount.path("two")).unwrap(), b"second");

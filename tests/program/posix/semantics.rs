@@ -192,7 +192,8 @@ fn each_operation_updates_its_timestamps() {
     let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
-    let (file, dir) = (mount.path("dir/file"), mount.path("dir"));
+    let file = mount.path("dir/file");
+    let dir = mount.path("dir");
     fs::create_dir(&dir).unwrap();
     fs::write(&file, b"x").unwrap();
     let chmod = |mode| fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();

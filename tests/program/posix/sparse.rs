@@ -21,7 +21,8 @@ const CPU_SECONDS: u64 = 60;
 /// Returns the data ranges that `SEEK_DATA` and `SEEK_HOLE` report.
 fn data_runs(path: &Path) -> Vec<(u64, u64)> {
     let file = File::open(path).unwrap();
-    let (mut runs, mut at) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut at = 0;
     loop {
         match seek(&file, SeekFrom::Data(at)) {
             Ok(start) => {

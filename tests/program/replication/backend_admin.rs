@@ -109,7 +109,8 @@ fn manual_backend_recovery_verifies_copies() {
     let mount = volume.mount();
     write(&mount, 0);
     wait_until("all replicas are verified", || settled(&volume));
-    let (place, away) = (world.path("b"), world.path("b.away"));
+    let place = world.path("b");
+    let away = world.path("b.away");
     fs::rename(&place, &away).unwrap();
     // A write detects the outage.
     fs::write(mount.path("one-more"), "x").unwrap();
@@ -140,7 +141,8 @@ fn heal_creates_missing_copies_and_reports_failures() {
     let volume = world.volume(&["b", "c"], "min=3,target=3,max=3,level=LOCAL_DURABILITY");
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
     let mount = volume.mount();
-    let (place, away) = (world.path("b"), world.path("b.away"));
+    let place = world.path("b");
+    let away = world.path("b.away");
     fs::rename(&place, &away).unwrap();
     fs::create_dir(mount.path("sub")).unwrap();
     fs::write(mount.path("sub/inner"), "inner").unwrap();
@@ -337,7 +339,8 @@ fn rebalance_spreads_copies_evenly() {
     assert!((15..=20).contains(&moves), "{dry}");
     let done = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
     assert_eq!(done["done"], true, "{done}");
-    let (b, c) = (copies_at(&volume, "b"), copies_at(&volume, "c"));
+    let b = copies_at(&volume, "b");
+    let c = copies_at(&volume, "c");
     assert!(b + c == 40 && (17..=23).contains(&c), "b has {b} replicas and c has {c}");
     // The backends are balanced, so a second run moves nothing.
     let again = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
@@ -372,7 +375,8 @@ fn existing_blocks_are_adopted_without_upload() {
     )
     .unwrap();
     wait_until("all replicas are verified", || settled(&volume));
-    let (all, files) = (FILES as u64 + 5, copies_at(&volume, "b"));
+    let all = FILES as u64 + 5;
+    let files = copies_at(&volume, "b");
     assert_eq!(files, all);
     volume.cairn(&["backend", "read-only", "c", "--off"]).ok();
     // Remove the backend from the volume and delete the pack of `long`.

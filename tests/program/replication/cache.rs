@@ -184,7 +184,8 @@ fn outage_allows_writes_and_keeps_unverified_data() {
         alarms.into_iter().find(|alarm| alarm["subject"] == "cache")
     };
     let mount = volume.mount();
-    let (source, place) = (world.path("source"), world.path("b"));
+    let source = world.path("source");
+    let place = world.path("b");
     fs::rename(&place, world.path("away")).unwrap();
     write(&source, &mount, 12);
     volume.cairn(&["heal"]).may_fail();
@@ -297,7 +298,8 @@ fn crash_during_eviction_loses_nothing() {
             if !begun {
                 break;
             }
-            let (name, data) = (format!("r{round}-{n}"), bytes(round as u64 * 100 + n, size));
+            let name = format!("r{round}-{n}");
+            let data = bytes(round as u64 * 100 + n, size);
             let written = fs::File::create(mount.path(&name)).and_then(|mut file| {
                 std::io::Write::write_all(&mut file, &data)?;
                 file.sync_all()
@@ -330,7 +332,8 @@ fn crash_during_eviction_loses_nothing() {
         let mount = volume.mount();
         for entry in fs::read_dir(&source).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
-            let (here, there) = (fs::read(source.join(&name)), fs::read(mount.path(&name)));
+            let here = fs::read(source.join(&name));
+            let there = fs::read(mount.path(&name));
             assert!(here.unwrap() == there.unwrap(), "{point}: {name}");
         }
         mount.umount().ok();
@@ -367,7 +370,8 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
     let world = World::mountable();
     let volume = Volume { world: &world, dir: world.path("volume") };
     // Give c an egress price, so that reads try b first.
-    let (b, c) = (world.backend_url("b"), format!("{}&price_gb_out=1", world.backend_url("c")));
+    let b = world.backend_url("b");
+    let c = format!("{}&price_gb_out=1", world.backend_url("c"));
     let policy = "min=1,target=2,max=2,strategy=cost";
     let cache = ["--local-role", "cache", "--cache-size", "16MiB"];
     let mut words = vec!["init", "--policy", policy, "--backend", &b, "--backend", &c];

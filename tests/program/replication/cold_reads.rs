@@ -35,8 +35,8 @@ fn small_cold_read_fetches_one_leaf() {
     let mut part = vec![0; 4096];
     file.read_exact_at(&mut part, 37 * MIB as u64 + 5).unwrap();
     assert!(part == data[37 * MIB + 5..][..4096]);
-    let (blocks, bytes) =
-        ("cairn_replication_fetched_blocks_total", "cairn_replication_read_bytes");
+    let blocks = "cairn_replication_fetched_blocks_total";
+    let bytes = "cairn_replication_read_bytes";
     assert_eq!((counter(&volume, blocks), counter(&volume, bytes)), (1, MIB as u64));
     assert_eq!(counter(&volume, "cairn_replication_ahead_blocks_total"), 0);
     drop(file);

@@ -24,7 +24,8 @@ fn state_of(mount: &Mount<'_>, name: &str, wanted: &[&str]) {
         let mut value = vec![0; 256];
         let len = rustix::fs::getxattr(&path, "user.cairn.state", &mut value[..]).unwrap();
         let said = String::from_utf8_lossy(&value[..len]).into_owned();
-        let (state, status) = (text(&info["pin"]), text(&info["status"]));
+        let state = text(&info["pin"]);
+        let status = text(&info["status"]);
         (text(&pin["pin"]), text(&pin["status"])) == (state.clone(), status.clone())
             && said == format!("clean {state} {status}")
             && wanted == [state, status]
@@ -42,7 +43,8 @@ fn degraded_state_is_consistent_across_interfaces() {
     volume.probe_often();
     let mount = volume.mount();
     let moves = |id: &str, away: bool| {
-        let (here, there) = (world.path(id), world.path(&format!("{id}.away")));
+        let here = world.path(id);
+        let there = world.path(&format!("{id}.away"));
         let (from, to) = if away { (here, there) } else { (there, here) };
         fs::rename(from, to).unwrap();
         let wanted = if away { "down" } else { "up" };

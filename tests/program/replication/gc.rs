@@ -33,7 +33,9 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     // Only the grace period is to keep the removed files.
     volume.disable_burst_points();
     let mount = volume.mount();
-    let (kept, gone, back) = (bytes(1, 3 << 20), bytes(2, 6 << 20), bytes(3, 2 << 20));
+    let kept = bytes(1, 3 << 20);
+    let gone = bytes(2, 6 << 20);
+    let back = bytes(3, 2 << 20);
     for (name, data) in [("kept", &kept), ("gone", &gone), ("back", &back)] {
         fs::write(mount.path(name), data).unwrap();
     }
@@ -42,7 +44,8 @@ fn removed_files_are_restorable_until_grace_period_ends() {
         let value = world.cairn(&["--json", "info", &mount.text(name)]).ok().json();
         value["cid"].as_str().unwrap().to_owned()
     };
-    let (root, other) = (cid("back"), cid("gone"));
+    let root = cid("back");
+    let other = cid("gone");
     let before = data_bytes(&world.path("b"));
     assert!(before >= 11 << 20);
     for name in ["gone", "back"] {

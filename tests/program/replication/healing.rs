@@ -96,7 +96,8 @@ fn missing_backend_is_healed_and_trimmed_on_return() {
     wait_until("all files have three replicas", || files(&mount).iter().all(|at| at.len() == 3));
     let there = copies_at(&volume, "b");
     assert!(there > 0, "rendezvous hashing should place some replicas on b");
-    let (place, away) = (world.path("b"), world.path("b.away"));
+    let place = world.path("b");
+    let away = world.path("b.away");
     fs::rename(&place, &away).unwrap();
     wait_until("all files have three replicas outside b", || {
         files(&mount).iter().all(|at| at.iter().filter(|id| *id != "b").count() == 3)

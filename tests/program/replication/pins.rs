@@ -42,7 +42,9 @@ fn until_complete(volume: &Volume<'_>) {
 
 /// Lists all pins, in pages of `limit`.
 fn pages(mount: &Mount<'_>, limit: usize, words: &[&str]) -> Vec<Value> {
-    let (limit, mut after, mut found) = (limit.to_string(), None::<String>, Vec::new());
+    let limit = limit.to_string();
+    let mut after = None::<String>;
+    let mut found = Vec::new();
     loop {
         let mut all = vec!["ls", mount.at.to_str().unwrap(), "--limit", &limit];
         all.extend_from_slice(words);
@@ -202,7 +204,8 @@ fn verify_repairs_copies_and_reports_failures() {
         fs::write(mount.path(&format!("f{n}")), format!("precious bytes {n}")).unwrap();
     }
     until_complete(&volume);
-    let (top, file) = (mount.text(""), mount.text("f2"));
+    let top = mount.text("");
+    let file = mount.text("f2");
     let read = pin(&mount, &["verify", &top, "--wait"]).ok().json();
     assert_eq!((&read["contents"], &read["verified"]), (&5.into(), &15.into()), "{read}");
     // An audit reads a small file in full, which counts as verification, and samples a large one.

@@ -57,7 +57,8 @@ fn an_outage_is_never_ok_and_its_alarms_name_files() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["replication.probe_interval_s=1", "events.alarm_after_s=1"]);
-    let (path, told) = (volume.dir.join("cairn.toml"), world.path("told"));
+    let path = volume.dir.join("cairn.toml");
+    let told = world.path("told");
     let hook = format!(
         "[[hooks]]\non = [\"below_min\"]\ncommand = [\"/usr/bin/tee\", \"-a\", \"{}\"]\n",
         told.display()

@@ -13,7 +13,8 @@ fn settings_apply_immediately_and_persist() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
-    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    let admin = token(&volume, "ann", "admin");
+    let operator = token(&volume, "bob", "operator");
     let path = "/api/replication/settings";
     let given = json!({
         "target": 1, "replication": { "grace_s": 60, "scrub_days": 7 },

@@ -24,7 +24,8 @@ impl Disk {
     }
 
     fn format(world: &World, name: &str, mib: u64, options: &[&str]) -> Self {
-        let (image, at) = (world.path(&format!("{name}.img")), world.make_dir(name));
+        let image = world.path(&format!("{name}.img"));
+        let at = world.make_dir(name);
         File::create(&image).unwrap().set_len(mib * MIB as u64).unwrap();
         let run = |program: &str, words: &[&str], paths: &[&Path]| {
             let output = Command::new(program).args(words).args(paths).output();

@@ -78,7 +78,8 @@ fn idle_mount_writes_nothing_and_rarely_wakes() {
         found
     };
     await_claim_checks(&world.path("b"), 1);
-    let (before, woken) = (times(), wake_ups(&mount));
+    let before = times();
+    let woken = wake_ups(&mount);
     await_claim_checks(&world.path("b"), 2);
     let woken = wake_ups(&mount) - woken;
     let changed: Vec<_> =

@@ -26,7 +26,8 @@ fn assert_within(volume: &Volume<'_>, what: &str) {
     assert_eq!(memory["budget_bytes"], BUDGET);
     assert!(most > MIB && most <= BUDGET, "{what}: peak of {most} resident bytes; {memory}");
     for part in memory["parts"].as_array().unwrap() {
-        let (used, bound) = (part["used_bytes"].as_u64(), part["most_bytes"].as_u64().unwrap());
+        let used = part["used_bytes"].as_u64();
+        let bound = part["most_bytes"].as_u64().unwrap();
         assert!(used.is_none_or(|used| used <= bound), "{what}: {part}");
     }
 }

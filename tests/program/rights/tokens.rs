@@ -111,7 +111,8 @@ fn token_creates_no_privileged_program_or_device() {
     world.cairn_ok(&["export", "mnt/d", "--metadata", "-o", "d.car"]);
     let mode = |name: &str| fs::metadata(site.mount.path(name)).unwrap().mode() & 0o7777;
 
-    let (bearer, url) = (format!("Authorization: Bearer {admin}"), &site.url);
+    let bearer = format!("Authorization: Bearer {admin}");
+    let url = &site.url;
     let import = format!("{url}/api/car/import?path=/imported");
     world.run_ok(
         "curl",

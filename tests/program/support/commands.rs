@@ -50,7 +50,8 @@ impl World {
 
     /// Creates `volume` by mounting it, with the directory backends `b` and `c`.
     pub fn mount_new_volume(&self, arguments: &[&str]) -> Mount<'_> {
-        let (b, c) = (self.backend_url("b"), self.backend_url("c"));
+        let b = self.backend_url("b");
+        let c = self.backend_url("c");
         self.folder("volume").mount_with(&[&["--backend", &b, "--backend", &c], arguments].concat())
     }
 

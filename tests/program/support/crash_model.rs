@@ -126,7 +126,8 @@ impl FileModel {
             return true;
         }
         let lens = || states.iter().map(|state| state.len());
-        let (shortest, longest) = (lens().min().unwrap_or(0), lens().max().unwrap_or(0));
+        let shortest = lens().min().unwrap_or(0);
+        let longest = lens().max().unwrap_or(0);
         mixes
             && (shortest..=longest).contains(&bytes.len())
             && bytes.iter().enumerate().all(|(at, byte)| {
@@ -192,7 +193,8 @@ impl DirectoryContents {
                         self.bytes.insert(meta.ino(), bytes);
                     }
                     Ok(bytes) => {
-                        let (read, said) = (bytes.len(), meta.len());
+                        let read = bytes.len();
+                        let said = meta.len();
                         return Err(format!("{path}: {read} bytes, and stat says {said}"));
                     }
                     Err(error) => {
@@ -208,7 +210,8 @@ impl DirectoryContents {
 
     /// Compares the contents with `tree` and, if they match, maps each file ID to its inode number.
     pub fn is(&self, tree: &Tree) -> Result<BTreeMap<u64, u64>, String> {
-        let (mut ids, mut inos) = (BTreeMap::new(), BTreeMap::new());
+        let mut ids = BTreeMap::new();
+        let mut inos = BTreeMap::new();
         for (path, entry) in &tree.entries {
             let good = match entry {
                 Entry::Directory => self.directories.contains(path),

@@ -76,7 +76,8 @@ impl<'w> HttpMount<'w> {
                 request = request.header(*name, *value);
             }
             let answer = request.body(body.to_owned()).send().await.unwrap();
-            let (status, head) = (answer.status().as_u16(), answer.headers().clone());
+            let status = answer.status().as_u16();
+            let head = answer.headers().clone();
             HttpResponse { status, head, body: answer.text().await.unwrap() }
         })
     }

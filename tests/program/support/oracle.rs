@@ -507,7 +507,8 @@ impl Writer {
         let source = File::open(self.dir(mount).join(&path));
         let source = source.map_err(|e| self.failed("open", &e))?;
         self.write(format!("copy_file_range {path} #{to} at {at}"), to, next, || {
-            let (mut done, mut there) = (0, at as u64);
+            let mut done = 0;
+            let mut there = at as u64;
             while done < bytes.len() as u64 {
                 let left = bytes.len() - done as usize;
                 let n = rustix::fs::copy_file_range(
@@ -625,7 +626,8 @@ impl Writer {
         let fitting = trees.iter().filter(|tree| {
             found.is(tree).is_ok_and(|ids| {
                 ids.iter().all(|(id, ino)| {
-                    let (file, cut_off) = (self.files.get(id), cut_off == Some(*id));
+                    let file = self.files.get(id);
+                    let cut_off = cut_off == Some(*id);
                     let allows =
                         |bytes| file.is_some_and(|file| file.allows_after_loss(bytes, cut_off));
                     found.bytes.get(ino).is_none_or(|bytes| allows(bytes))
@@ -652,7 +654,8 @@ impl Writer {
                 // The recovered content supersedes all older fallback versions.
                 file.earlier.clear();
             }
-            let (on_backends, earlier) = (file.on_backends, file.past());
+            let on_backends = file.on_backends;
+            let earlier = file.past();
             let states = vec![Arc::new(bytes.clone())];
             *file = FileModel { states, on_backends, earlier, ..FileModel::default() };
         }

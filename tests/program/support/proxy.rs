@@ -180,9 +180,11 @@ impl Proxy {
     fn start_with(server: u16, mode: Mode) -> Self {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let (counts, ended) = (Arc::<Mutex<ProxyState>>::default(), Arc::<AtomicBool>::default());
+        let counts = Arc::<Mutex<ProxyState>>::default();
+        let ended = Arc::<AtomicBool>::default();
         counts.lock().unwrap().mode = mode;
-        let (seen, end) = (Arc::clone(&counts), Arc::clone(&ended));
+        let seen = Arc::clone(&counts);
+        let end = Arc::clone(&ended);
         let listen = move || {
             for client in socket.incoming().map_while(Result::ok) {
                 if end.load(Ordering::Acquire) {

@@ -73,7 +73,8 @@ impl std::io::Write for DigestWriter<'_> {
 
 /// Returns every entry under `top`, keyed by relative path.
 pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
-    let (mut found, mut first) = (BTreeMap::new(), BTreeMap::new());
+    let mut found = BTreeMap::new();
+    let mut first = BTreeMap::new();
     let mut stack = vec![top.to_owned()];
     let mut paths = Vec::new();
     while let Some(path) = stack.pop() {

@@ -135,7 +135,8 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         EventKind::ALL.iter().map(|kind| (title(kind.as_str()), kind.as_str())).collect();
     let mut kinds = vec![("", "All but HTTP requests"), ("all", "All")];
     kinds.extend(titles.iter().map(|(title, kind)| (*kind, title.as_str())));
-    let (term, now) = (fields.some("subject"), Timestamp::from_system(SystemTime::now()));
+    let term = fields.some("subject");
+    let now = Timestamp::from_system(SystemTime::now());
     let query = EventQuery {
         since: fields.parse("since", |text| parse_time(text, now)),
         until: fields.parse("until", |text| parse_time(text, now)),

@@ -132,7 +132,8 @@ async fn page(
     params: &ListingParams,
     notice: &Markup,
 ) -> Result<Markup, Problem> {
-    let (name, after) = (params.name.trim(), params.after.clone());
+    let name = params.name.trim();
+    let after = params.after.clone();
     let order = name.is_empty().then(|| params.order());
     let listing = if order.is_some() {
         view.call(ListFiles { path: path.to_vec(), name: None, limit: PAGE_SIZE, after, order })
@@ -142,7 +143,8 @@ async fn page(
     };
     let outages = view.outages().await?;
     let href = path_in_url(path);
-    let (term, sort) = (path_in_url(name.as_bytes()), path_in_url(params.sort.as_bytes()));
+    let term = path_in_url(name.as_bytes());
+    let sort = path_in_url(params.sort.as_bytes());
     let here = format!("/files?path={href}&name={term}&sort={sort}");
     let next =
         listing.next.as_ref().map(|next| format!("{here}&after={}", path_in_url(next.as_bytes())));

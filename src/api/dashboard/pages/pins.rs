@@ -94,7 +94,8 @@ pub(super) fn choice(fields: &mut Fields, name: &str, choices: &[(&str, &str)]) 
 /// Converts all filters but the search term to a request.
 fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
     let size = |text: &str| text.parse::<ByteSize>().map(|size| size.0);
-    let (min_size, max_size) = (fields.parse("min_size", size), fields.parse("max_size", size));
+    let min_size = fields.parse("min_size", size);
+    let max_size = fields.parse("max_size", size);
     if min_size.zip(max_size).is_some_and(|(min, max)| min > max) {
         fields.reject("max_size", "the maximum is smaller than the minimum");
     }
@@ -208,7 +209,8 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     }
     let filters = fields.query(&[&FOLDED[..], &["state"]].concat());
     let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
-    let (here, is_first_page) = (address(&term), fields.some("after").is_none());
+    let here = address(&term);
+    let is_first_page = fields.some("after").is_none();
     if let ([], [folder], None, true) =
         (&found.pins[..], &found.folders[..], &found.next, is_first_page)
     {

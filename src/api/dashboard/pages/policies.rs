@@ -258,8 +258,10 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
 }
 
 async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResult {
-    let (text, dry_run) = (policy_text(&mut fields), action == Action::PreviewPolicy);
-    let (mut notice, mut is_accepted) = (html! {}, false);
+    let text = policy_text(&mut fields);
+    let dry_run = action == Action::PreviewPolicy;
+    let mut notice = html! {};
+    let mut is_accepted = false;
     if fields.is_valid() {
         let job = view.run(action, SetPolicy { path: None, text, dry_run }).await?;
         is_accepted = job.problem.is_none();
@@ -290,7 +292,8 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
 }
 
 async fn define(view: &View, mut fields: Fields) -> FormResult {
-    let (name, text) = (fields.one("name").to_owned(), fields.one("text").to_owned());
+    let name = fields.one("name").to_owned();
+    let text = fields.one("text").to_owned();
     if let Err(error) = check_name(&name) {
         fields.reject("name", error.to_string());
     } else {

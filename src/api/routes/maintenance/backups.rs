@@ -170,8 +170,8 @@ impl BackupOperation {
     fn into_request(self) -> Result<(Role, &'static str, Message), Problem> {
         self.check_fields()?;
         let Self { backend, at, .. } = self;
-        let (target, path) =
-            (target(self.backup_path, self.schedule, None)?, inner_path(self.path.as_deref()));
+        let target = target(self.backup_path, self.schedule, None)?;
+        let path = inner_path(self.path.as_deref());
         let change = |change, target, at: Option<String>| {
             let id = at.ok_or_else(|| usage("name the backup's ID in `at`"))?;
             Ok((

@@ -44,7 +44,8 @@ pub(crate) async fn diff(
     VolumePath(path): VolumePath,
     QueryParams(DiffParams { from, to, limit }): QueryParams<DiffParams>,
 ) -> JsonResult<Differences> {
-    let (to, path) = (to.unwrap_or_else(|| "now".into()), path.unwrap_or_default());
+    let to = to.unwrap_or_else(|| "now".into());
+    let path = path.unwrap_or_default();
     provider.call(CompareTrees { from, to, path, limit: limit.unwrap_or(1000) }).await.map(Json)
 }
 

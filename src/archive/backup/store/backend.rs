@@ -163,7 +163,8 @@ impl BackendStore {
 
     /// Returns the blocks of an object: each node before its children, and the leaves in order.
     async fn blocks(&self, root: Cid) -> Result<Vec<Cid>> {
-        let (mut blocks, mut stack) = (Vec::new(), vec![root]);
+        let mut blocks = Vec::new();
+        let mut stack = vec![root];
         while let Some(id) = stack.pop() {
             blocks.push(id);
             if id.codec() != cid::RAW {

@@ -144,7 +144,8 @@ impl ClusterBackend {
 
     /// Reads a block from the first Kubo node that has an intact copy.
     pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
-        let (mut wrong, mut failed) = (None, None);
+        let mut wrong = None;
+        let mut failed = None;
         for node in &self.nodes {
             match node.rpc.bytes(id).await {
                 // Another node may have an intact copy. If none does, return the corrupt data so

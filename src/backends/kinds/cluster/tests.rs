@@ -130,7 +130,8 @@ fn mock_server(statuses: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
 #[test]
 fn put_requires_enough_peer_confirmations() {
     let none = vec!["unpinned", "unpinned"];
-    let (some, all) = (vec!["pinned", "pinning"], vec!["pinned", "pinned"]);
+    let some = vec!["pinned", "pinning"];
+    let all = vec!["pinned", "pinned"];
     let slow = mock_server(vec![none.clone(), some.clone(), some, all], added());
     wait(opened(&slow).put(&block())).unwrap();
     let heads = slow.requests.lock().clone();
@@ -183,7 +184,8 @@ fn presence_combines_peer_and_kubo_status() {
         });
         wait(opened(&canned).presence(&[block().cid])).unwrap()[0]
     };
-    let (right, wrong) = (r#"{"Key":"x","Size":1}"#, r#"{"Key":"x","Size":2}"#);
+    let right = r#"{"Key":"x","Size":1}"#;
+    let wrong = r#"{"Key":"x","Size":2}"#;
     assert_eq!(statuses(&["pinned", "pinning"], right), Presence::Present(1));
     // Only the first peer's Kubo node can be queried.
     assert_eq!(statuses(&["pinned", "pinning"], wrong), Presence::Absent);

@@ -36,7 +36,8 @@ impl Folder {
             if is_folder { Ok(found.dev()) } else { Err(rustix::io::Errno::NOTDIR.into()) }
         });
         let device = found.map_err(|e| errno::explain(&root, "read", errno::errno_of(&e)))?;
-        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let major = rustix::fs::major(device);
+        let minor = rustix::fs::minor(device);
         let domain = format!("device:{major}:{minor}");
         Ok(Self { root: Arc::new(root), domain, threads: Arc::new(Semaphore::new(THREADS)) })
     }

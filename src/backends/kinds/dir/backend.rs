@@ -65,8 +65,8 @@ impl DirBackend {
             (false, false) => None,
         };
         let root_dir = Root::open(&path, create, read_only.is_none())?;
-        let (major, minor) =
-            (rustix::fs::major(root_dir.device), rustix::fs::minor(root_dir.device));
+        let major = rustix::fs::major(root_dir.device);
+        let minor = rustix::fs::minor(root_dir.device);
         let domain = options
             .domain
             .map_or_else(|| format!("device:{major}:{minor}"), |name| format!("domain:{name}"));
@@ -225,7 +225,8 @@ impl Backend for DirBackend {
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
-        let (name, cid) = (name.to_owned(), *cid);
+        let name = name.to_owned();
+        let cid = *cid;
         self.run(move |blocks| {
             blocks.root_dir.check()?;
             super::names::put(&blocks.root_dir, &name, &cid)

@@ -227,7 +227,8 @@ impl Blocks {
         let shards = names.iter().map(|(shard, _)| shard.clone()).collect();
         let dirs = self.make_shards(&shards).map_err(fail)?;
         let dir_of = |shard: &String| dirs.get(shard).ok_or(Errno::NOENT).map_err(fail);
-        let (mut seen, mut bytes) = (HashSet::new(), 0);
+        let mut seen = HashSet::new();
+        let mut bytes = 0;
         let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(rows.len());
         for (at, (&(id, len), (shard, name))) in rows.iter().zip(&names).enumerate() {
             let before = Self::length(dir_of(shard)?, name).map_err(fail)?;

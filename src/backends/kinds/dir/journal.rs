@@ -155,7 +155,8 @@ impl JournalStore for DirBackend {
         successor: &str,
     ) -> Result<bool> {
         self.refuse_writes()?;
-        let (name, successor) = (name.to_owned(), successor.to_owned());
+        let name = name.to_owned();
+        let successor = successor.to_owned();
         self.in_journal("write", move |root| append(root, &name, offset, &data, &successor)).await
     }
 

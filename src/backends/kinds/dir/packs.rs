@@ -164,7 +164,8 @@ impl Folder {
         };
         let len = file.metadata().map_err(fail)?.len();
         let range = range.unwrap_or(0..len);
-        let (start, end) = (range.start.min(len), range.end.min(len));
+        let start = range.start.min(len);
+        let end = range.end.min(len);
         let size = end.saturating_sub(start) as usize;
         buffers::filled(size, |buf| file.read_exact_at(buf, start)).map(Some).map_err(fail)
     }

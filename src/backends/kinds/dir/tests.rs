@@ -49,7 +49,8 @@ fn kind<T>(result: Result<T, BackendError>) -> ErrorKind {
 #[tokio::test]
 async fn blocks_persist_across_reopen() {
     let scene = Scene::new();
-    let (backend, block) = (scene.open(true).unwrap(), block("kept"));
+    let backend = scene.open(true).unwrap();
+    let block = block("kept");
     backend.put(&block).await.unwrap();
     backend.put_name("volumes/v/1", &block.cid).await.unwrap();
     let id = backend.id();
@@ -164,7 +165,8 @@ async fn newer_format_and_damaged_marker_are_rejected() {
 #[tokio::test]
 async fn replaced_directory_is_not_written_or_trusted() {
     let scene = Scene::new();
-    let (backend, kept) = (scene.open(true).unwrap(), block("kept"));
+    let backend = scene.open(true).unwrap();
+    let kept = block("kept");
     backend.put(&kept).await.unwrap();
     fs::rename(scene.root(), scene.dir.path().join("moved")).unwrap();
     let absent = block("absent").cid;
@@ -190,7 +192,8 @@ async fn replaced_directory_is_not_written_or_trusted() {
 #[tokio::test]
 async fn wrong_length_file_is_replaced_and_counted_once() {
     let scene = Scene::new();
-    let (backend, block) = (scene.open(true).unwrap(), block("whole"));
+    let backend = scene.open(true).unwrap();
+    let block = block("whole");
     backend.put(&block).await.unwrap();
     fs::write(file_of(&scene.root(), &block), "wh").unwrap();
     assert_eq!(backend.presence(&[block.cid]).await.unwrap(), [Presence::Present(2)]);
@@ -201,7 +204,9 @@ async fn wrong_length_file_is_replaced_and_counted_once() {
 #[tokio::test]
 async fn non_block_files_are_ignored() {
     let scene = Scene::new();
-    let (backend, good, bad) = (scene.open(true).unwrap(), block("good"), block("bad"));
+    let backend = scene.open(true).unwrap();
+    let good = block("good");
+    let bad = block("bad");
     backend.put_many(&[good.clone(), bad.clone()]).await.unwrap();
     let shard = file_of(&scene.root(), &good).parent().unwrap().to_owned();
     fs::write(shard.join(".DS_Store"), "junk").unwrap();
@@ -237,7 +242,8 @@ async fn cleanup_removes_only_stale_temporary_files() {
 #[tokio::test]
 async fn concurrent_opens_do_not_interfere() {
     let scene = Scene::new();
-    let (one, two) = (scene.open(true).unwrap(), scene.open(false).unwrap());
+    let one = scene.open(true).unwrap();
+    let two = scene.open(false).unwrap();
     for i in 0..20 {
         let same = block(&format!("block {i}"));
         let (first, second) = tokio::join!(one.put(&same), two.put(&same));

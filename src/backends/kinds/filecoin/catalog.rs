@@ -227,7 +227,9 @@ mod tests {
 
     #[test]
     fn newest_piece_of_a_key_wins_until_its_removal_is_scheduled() {
-        let (mut state, one, two) = (State::default(), of_raw(b"1"), of_raw(b"2"));
+        let mut state = State::default();
+        let one = of_raw(b"1");
+        let two = of_raw(b"2");
         state.update(0, &[(0, one), (1, two)], Vec::new());
         assert_eq!((state.index(), state.current("head")), (vec![one, two], None));
         for piece in [one, two] {

@@ -222,9 +222,11 @@ impl Chain {
 
     /// Returns the active pieces whose ID is at least `start`, in order.
     pub async fn pieces(&self, data_set: u64, mut start: u64) -> Result<Vec<(u64, Cid)>> {
-        let (verifier, mut all) = (self.contracts().await?.verifier, Vec::new());
+        let verifier = self.contracts().await?.verifier;
+        let mut all = Vec::new();
         loop {
-            let (id, limit) = (U256::from(data_set), U256::from(PAGE));
+            let id = U256::from(data_set);
+            let limit = U256::from(PAGE);
             let call = abi::getActivePiecesByCursorCall { id, start: U256::from(start), limit };
             let page = self.call(verifier, call).await?;
             restart_deadline(tokio::time::Instant::now());

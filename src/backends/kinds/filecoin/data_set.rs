@@ -71,8 +71,10 @@ impl DataSet {
                 "auth= is the wallet's own key, which can spend all its funds",
             );
         }
-        let (provider, chain) = (Provider::new(&settings.provider)?, Chain::new(&node, path)?);
-        let (additions, removals) = (Batcher::new(MAX_ADDITIONS), Batcher::new(MAX_REMOVALS));
+        let provider = Provider::new(&settings.provider)?;
+        let chain = Chain::new(&node, path)?;
+        let additions = Batcher::new(MAX_ADDITIONS);
+        let removals = Batcher::new(MAX_REMOVALS);
         Ok(Self {
             settings: settings.clone(),
             provider,
@@ -271,7 +273,8 @@ impl DataSet {
             self.catalog.state().creation = Some(path.clone());
             path
         };
-        let (sent, is_confirmed) = (Instant::now(), AtomicBool::new(false));
+        let sent = Instant::now();
+        let is_confirmed = AtomicBool::new(false);
         let submission = Arc::new(Submission { status_path, first_id, sent, is_confirmed });
         self.catalog.state().submit(piece, &submission);
         Ok(submission)
@@ -353,7 +356,8 @@ impl Objects for DataSet {
         // The second attempt covers a piece that was replaced after the last update.
         for max_age in [FRESH, Duration::ZERO] {
             let Some(piece) = self.find(key, max_age).await? else { return Ok(None) };
-            let (len, range) = (object_len(&piece), range.clone().unwrap_or(0..u64::MAX));
+            let len = object_len(&piece);
+            let range = range.clone().unwrap_or(0..u64::MAX);
             let range = HEADER_LEN + range.start.min(len)..HEADER_LEN + range.end.min(len);
             if range.is_empty() {
                 return Ok(Some(Bytes::new()));

@@ -103,7 +103,8 @@ impl BackendConfig for FilecoinSettings {
         let pack_size = self.pack_size;
         let make_store = move || {
             let data_set = Arc::new(DataSet::new(&self, signer.clone(), Arc::clone(&catalog))?);
-            let (location, domain) = (location.clone(), format!("filecoin:{:x}", self.payee));
+            let location = location.clone();
+            let domain = format!("filecoin:{:x}", self.payee);
             let about = Description {
                 kind: KIND.name,
                 location,

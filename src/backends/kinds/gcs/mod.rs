@@ -92,7 +92,8 @@ impl GoogleSettings {
             self.common.operator(builder, &self.location())
         };
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let ((small, _), (blocks, transport)) = (made(None)?, made(self.storage_class.as_deref())?);
+        let (small, _) = made(None)?;
+        let (blocks, transport) = made(self.storage_class.as_deref())?;
         let about = Description {
             kind: "gcs",
             location: self.location(),

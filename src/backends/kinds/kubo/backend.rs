@@ -197,7 +197,8 @@ impl KuboBackend {
     /// Replaces the pin of holder `from` with a pin of `to`. Returns `false` if `from` was not
     /// pinned.
     pub(super) async fn move_pin(&self, from: &Cid, to: &Cid) -> Result<bool> {
-        let (from, to) = (from.to_string(), to.to_string());
+        let from = from.to_string();
+        let to = to.to_string();
         let arguments = [
             ("arg", from.as_str()),
             ("arg", to.as_str()),

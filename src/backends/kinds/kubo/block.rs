@@ -44,7 +44,8 @@ impl Rpc {
 
     /// Reads a block, letting Kubo search the network for up to `max`.
     pub async fn fetch(&self, id: &Cid, max: Duration) -> Result<Bytes> {
-        let (argument, max) = (raw(id).to_string(), format!("{}s", max.as_secs()));
+        let argument = raw(id).to_string();
+        let max = format!("{}s", max.as_secs());
         self.read(id, &[("arg", &argument), ("timeout", &max)]).await
     }
 

@@ -60,7 +60,8 @@ impl InventoryIndex {
         backend_id.copy_from_slice(&hash[..16]);
         let backend_id = Uuid::from_bytes(backend_id);
         let index = Index::open(dir, backend_id).map_err(|error| local(&error))?;
-        let (invalidations, settled) = (AtomicU64::new(1), AtomicU64::new(0));
+        let invalidations = AtomicU64::new(1);
+        let settled = AtomicU64::new(0);
         Ok(Self { index, backend_id, asked: Mutex::default(), invalidations, settled })
     }
 

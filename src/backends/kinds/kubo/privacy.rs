@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn private_node_neither_serves_nor_announces() {
-        let (bitswap, provide) = (json!({ "ServerEnabled": false }), json!({ "Enabled": false }));
+        let bitswap = json!({ "ServerEnabled": false });
+        let provide = json!({ "Enabled": false });
         assert!(is_silent(&json!({ "Bitswap": bitswap, "Provide": provide })));
         assert!(!is_silent(&json!({})));
         assert!(!is_silent(&json!({ "Bitswap": bitswap })));

@@ -68,7 +68,8 @@ fn broken(error: &io::Error) -> BackendError {
 /// Reads only the header of a `CARv1` archive and returns its root.
 async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
     let mut header = Vec::new();
-    let (mut len, mut shift) = (0u64, 0);
+    let mut len = 0u64;
+    let mut shift = 0;
     loop {
         let byte = archive.read_u8().await.map_err(|error| broken(&error))?;
         header.push(byte);
@@ -253,7 +254,8 @@ impl Publisher {
         let gone = [("arg", path), ("recursive", "true"), ("force", "true")];
         let Some(root) = root else { return self.files("rm", &gone).await };
         // The copy is lazy, so its cost does not depend on the size of the tree.
-        let (new, root) = (format!("{path}.{}", Uuid::new_v4().simple()), format!("/ipfs/{root}"));
+        let new = format!("{path}.{}", Uuid::new_v4().simple());
+        let root = format!("/ipfs/{root}");
         self.files("cp", &[("arg", &root), ("arg", &new), ("parents", "true")]).await?;
         self.files("rm", &gone).await?;
         self.files("mv", &[("arg", &new), ("arg", path)]).await

@@ -48,13 +48,14 @@ impl KuboBackend {
 
     async fn read_pins(&self, asked: &mut Option<Instant>) -> Result<()> {
         let inventories = &self.inventories;
-        let (now, invalidations) =
-            (Instant::now(), inventories.invalidations.load(Ordering::Acquire));
+        let now = Instant::now();
+        let invalidations = inventories.invalidations.load(Ordering::Acquire);
         // Snapshot the index first: inventories pinned from here on are indexed, but may be missing
         // from the listing.
         let known = inventories.index.packs();
         let mut gone: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
-        let (mut pins, mut new) = (self.pins().await?, Vec::new());
+        let mut pins = self.pins().await?;
+        let mut new = Vec::new();
         while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
             let key = holder.to_string();
             if !gone.remove(&key) && !inventories.index.is_known(&key) {
@@ -134,7 +135,8 @@ impl KuboBackend {
     async fn held_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
         // Terminates because every iteration but the last drops an inventory from the index.
         loop {
-            let (mut held, mut keys) = (HashSet::new(), BTreeSet::new());
+            let mut held = HashSet::new();
+            let mut keys = BTreeSet::new();
             for (id, len) in blocks {
                 for (key, _) in self.inventories.of(id, Some(*len))? {
                     held.insert(*id);
@@ -162,7 +164,8 @@ impl KuboBackend {
         &self,
         cids: &HashSet<Cid>,
     ) -> Result<HashMap<Cid, u64>> {
-        let (inventories, mut lengths) = (&self.inventories, HashMap::new());
+        let inventories = &self.inventories;
+        let mut lengths = HashMap::new();
         let mut asked = inventories.asked.lock().await;
         for _ in 0..ATTEMPTS_MAX {
             if inventories.is_stale() {

@@ -149,7 +149,8 @@ impl KuboBackend {
         // bypass the negative cache.
         let is_alone = blocks.len() == 1;
         let check_block = |block: &&Block| {
-            let (id, known) = (block.cid, self.absent.remove(&block.cid));
+            let id = block.cid;
+            let known = self.absent.remove(&block.cid);
             let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
             async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
         };
@@ -182,7 +183,8 @@ impl KuboBackend {
     /// Uploads `blocks` under shared inventory pins, since a pin costs as much as a few small
     /// blocks.
     async fn import(&self, blocks: &[&Block]) -> Result<()> {
-        let (mut holders, mut inventories) = (Vec::new(), Vec::new());
+        let mut holders = Vec::new();
+        let mut inventories = Vec::new();
         for part in blocks.chunks(inventory::BLOCKS_MAX) {
             let rows: Vec<Row> = part.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
             if let [(id, len)] = rows.as_slice() {

@@ -161,7 +161,8 @@ impl Archive {
         let refuse = |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
         let mut text = form_head(&[]).into_bytes();
         text.extend(encode_header(&[*root]).map_err(refuse)?);
-        let (mut parts, mut left) = (VecDeque::with_capacity(rows.len() * 2 + 1), 0);
+        let mut parts = VecDeque::with_capacity(rows.len() * 2 + 1);
+        let mut left = 0;
         for (id, len) in rows {
             put_section_head(&mut text, &raw(id), *len).map_err(|error| refuse(error.into()))?;
             left += text.len() as u64 + len;
@@ -170,7 +171,8 @@ impl Archive {
         text.extend(form_end().into_bytes());
         left += text.len() as u64;
         parts.push_back(Part::Text(text));
-        let (rows, reads) = (rows.iter().copied().collect(), VecDeque::new());
+        let rows = rows.iter().copied().collect();
+        let reads = VecDeque::new();
         Ok(Self { parts, rows, reads, leaves: leaves.clone(), left })
     }
 }

@@ -267,7 +267,8 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
     let wanted: Arc<Mutex<String>> = Arc::new(Mutex::new("first-hidden".into()));
     // The mock bases its response on the headers of the latest request.
     let requests: Arc<Mutex<Option<Arc<Mutex<Vec<String>>>>>> = Arc::default();
-    let (now, seen) = (Arc::clone(&wanted), Arc::clone(&requests));
+    let now = Arc::clone(&wanted);
+    let seen = Arc::clone(&requests);
     let canned = Canned::new(move |_| {
         let seen = seen.lock();
         let head = seen.as_ref().and_then(|heads| heads.lock().last().cloned());

@@ -59,7 +59,8 @@ impl Bucket {
         data: &Bytes,
         tag: &str,
     ) -> opendal::Result<()> {
-        let (tags, bare) = (self.store.tags, tag.trim_matches('"'));
+        let tags = self.store.tags;
+        let bare = tag.trim_matches('"');
         let first = if self.wants_bare_etags.load(Ordering::Relaxed) { bare } else { tag };
         let written = self.overwrite(key, data, tags.write(first.to_owned())).await;
         if first == bare || !written.as_ref().is_err_and(|error| status_of(error) == Some(412)) {

@@ -256,7 +256,8 @@ impl PeerBackend {
         options: PlaceOptions,
     ) -> Result<Self> {
         let way = NodeClient::new(address, endpoint.as_ref())?;
-        let (known, address) = (way.clone(), address.clone());
+        let known = way.clone();
+        let address = address.clone();
         // Connections die with the runtime that created them, so the handshake uses its own client.
         let ask = move || async move {
             let client = http_client(&address, endpoint.as_ref(), &known.queues);

@@ -88,7 +88,8 @@ impl NameStore for PinataAccount {
         let archive = archive(&[block.cid], std::iter::once((block.cid, &block.data)));
         let archive =
             archive.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let (root, keyvalues) = (block.cid, self.of_name(holder));
+        let root = block.cid;
+        let keyvalues = self.of_name(holder);
         let upload = Upload { kind: FileKind::Name, name: pin_name, root, keyvalues, archive };
         self.upload(&upload).await?;
         self.ended(&root);
@@ -178,7 +179,8 @@ impl Account for PinataAccount {
     async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>> {
         let path = format!("ipfs/{root}/{name}");
         // Request the raw block, so that the gateway does not treat HTML-like data as a web page.
-        let (arguments, headers) = ([("format", "raw")], [(ACCEPT, RAW)]);
+        let arguments = [("format", "raw")];
+        let headers = [(ACCEPT, RAW)];
         match self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await {
             Ok(response) => response.whole(Block::MAX_LEN).await.map(Some),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),

@@ -145,7 +145,8 @@ impl PinataAccount {
         more: &[(&str, &str)],
         from: Option<&str>,
     ) -> Result<(Vec<File>, Option<String>)> {
-        let (of_kind, of_folder) = (format!("keyvalues[{KIND}]"), format!("keyvalues[{FOLDER}]"));
+        let of_kind = format!("keyvalues[{KIND}]");
+        let of_folder = format!("keyvalues[{FOLDER}]");
         let folder = self.folder_value();
         let mut arguments = vec![
             ("limit", PAGE),
@@ -206,7 +207,8 @@ impl PinataAccount {
 
     /// Returns the names that start with `prefix`, each with its file.
     pub(super) async fn named(&self, prefix: &str) -> Result<Vec<(File, NamePin)>> {
-        let (mut from, mut all) = (None::<String>, Vec::new());
+        let mut from = None::<String>;
+        let mut all = Vec::new();
         let wanted = self.holders.pin_name(prefix);
         loop {
             let (files, next) = self.files(FileKind::Name, &[], from.as_deref()).await?;

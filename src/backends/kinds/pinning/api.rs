@@ -253,7 +253,8 @@ impl PinningBackend {
     ) -> Result<Vec<(i64, Cid, Request)>> {
         let soon = SystemTime::now() + Duration::from_hours(24);
         let end = Timestamp::from_system(soon).as_nanos();
-        let (mut low, mut width) = (from, end.saturating_sub(from).max(WINDOW_MIN));
+        let mut low = from;
+        let mut width = end.saturating_sub(from).max(WINDOW_MIN);
         let mut found = Vec::new();
         while low < end {
             let high = low.saturating_add(width);
@@ -285,7 +286,8 @@ impl PinningBackend {
         low: i64,
         high: i64,
     ) -> Result<(Vec<(i64, Cid, Request)>, bool)> {
-        let (after, before) = (date(low - MARGIN), date(high.saturating_add(MARGIN)));
+        let after = date(low - MARGIN);
+        let before = date(high.saturating_add(MARGIN));
         let limit = LIST_LIMIT.to_string();
         let arguments = [
             ("name", which.name),

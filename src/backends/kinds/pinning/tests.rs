@@ -70,7 +70,9 @@ fn opened(canned: &Canned) -> Arc<dyn Backend> {
 /// Starts a mock service that reports the next status in `statuses` on each poll and then repeats
 /// the last. It responds to new pin requests with `requested`.
 fn mock_server(statuses: &[&'static str], requested: &str) -> Canned {
-    let (statuses, requested, at) = (statuses.to_vec(), requested.to_owned(), AtomicUsize::new(0));
+    let statuses = statuses.to_vec();
+    let requested = requested.to_owned();
+    let at = AtomicUsize::new(0);
     Canned::new(move |path| {
         if path.starts_with("/pins?cid") {
             let scripted = statuses[at.fetch_add(1, Ordering::Relaxed).min(statuses.len() - 1)];
@@ -167,7 +169,8 @@ fn many(total: u32, seconds: u32) -> Canned {
 
 /// Returns every CID that the backend lists, following all pages.
 fn listing(backend: &dyn Backend, limit: usize) -> Vec<Cid> {
-    let (mut all, mut from) = (Vec::new(), None::<String>);
+    let mut all = Vec::new();
+    let mut from = None::<String>;
     loop {
         let page = wait(backend.list(from.as_deref(), limit)).unwrap();
         assert!(page.blocks.len() <= limit);

@@ -91,7 +91,8 @@ impl BackendConfig for RcloneSettings {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let (location, launcher) = (self.location(), self.launcher()?);
+        let location = self.location();
+        let launcher = self.launcher()?;
         let kind = if self.account.is_some() { DRIVE.name } else { KIND.name };
         if let Some(config) = launcher.config.as_ref().filter(|config| !config.exists()) {
             let next = match self.account {
@@ -101,7 +102,8 @@ impl BackendConfig for RcloneSettings {
             let message = format!("{location}: {} does not exist; {next}", config.display());
             return Err(BackendError::new(ErrorKind::Denied, message));
         }
-        let (fs, writable) = (self.fs(), !context.options.read_only);
+        let fs = self.fs();
+        let writable = !context.options.read_only;
         let connect = move || Remote::connect(launcher, fs, writable);
         let remote = client::block_on_open(&location, context.deadline, connect);
         let remote =
@@ -117,7 +119,8 @@ impl BackendConfig for RcloneSettings {
         }
         let pack_size = self.pack_size;
         let make_store = move || {
-            let (location, domain) = (self.location(), self.domain());
+            let location = self.location();
+            let domain = self.domain();
             let about = Description { kind, location, container: "remote and path", domain };
             let store = store_of(Arc::clone(&remote) as _, about, Arc::default())?;
             Ok(Store {

@@ -156,7 +156,8 @@ impl Server {
             let last = Arc::clone(&last_log_line);
             Worker::new("cairn-rclone").run(move || forward_log(log, &last))?;
         }
-        let (child, started) = (Mutex::new(child), Instant::now());
+        let child = Mutex::new(child);
+        let started = Instant::now();
         Ok(Self { _watchdog: watchdog, child, dir, client, password, last_log_line, started })
     }
 
@@ -184,7 +185,8 @@ impl Server {
 }
 
 fn forward_log(log: ChildStderr, last: &Mutex<String>) {
-    let (mut log, mut line) = (BufReader::new(log), Vec::new());
+    let mut log = BufReader::new(log);
+    let mut line = Vec::new();
     while log.by_ref().take(LOG_LINE_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
         let text = said(&String::from_utf8_lossy(&line));
         tracing::debug!(text, "rclone");

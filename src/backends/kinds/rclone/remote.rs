@@ -212,7 +212,8 @@ impl Remote {
     /// create them. They are merged, because reads would reach an arbitrary one.
     async fn distinct_entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
         let distinct = |mut entries: Vec<(String, u64)>| {
-            let (count, mut seen) = (entries.len(), HashSet::new());
+            let count = entries.len();
+            let mut seen = HashSet::new();
             entries.retain(|(key, _)| seen.insert(key.clone()));
             (entries.len() == count, entries)
         };

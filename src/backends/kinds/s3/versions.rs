@@ -142,7 +142,8 @@ impl PastVersions {
         };
         let mut lister = self.operator.lister_options(prefix, options).await.map_err(fail)?;
         let is_short_lived = matches!(prefix, "names/" | "journal/");
-        let (mut folder, mut count) = (Folder::default(), 0usize);
+        let mut folder = Folder::default();
+        let mut count = 0usize;
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             restart_deadline(tokio::time::Instant::now());
             let time = entry.metadata().last_modified();

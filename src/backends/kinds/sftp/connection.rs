@@ -351,7 +351,8 @@ impl Connection {
             return Err(Failure::TooLong);
         }
         let range = range.unwrap_or(0..len);
-        let (start, end) = (range.start.min(len), range.end.min(len));
+        let start = range.start.min(len);
+        let end = range.end.min(len);
         let parts = (start..end).step_by(self.chunk as usize);
         let reads = parts.map(|at| self.part(file.id(), at..end.min(at + self.chunk)));
         let reads: Vec<_> = reads.collect();
@@ -366,7 +367,8 @@ impl Connection {
         let wanted = (range.end - range.start) as usize;
         let mut bytes = BytesMut::new();
         while bytes.len() < wanted {
-            let (at, left) = (range.start + bytes.len() as u64, wanted - bytes.len());
+            let at = range.start + bytes.len() as u64;
+            let left = wanted - bytes.len();
             let read = unless(self.session.read(handle, at, left as u32).await, StatusCode::Eof);
             let Some(read) = self.done(read)? else { return Err(Failure::Short) };
             if read.data.is_empty() || read.data.len() > left {
@@ -454,7 +456,8 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        let (id, path) = (self.id.take(), self.temporary.take());
+        let id = self.id.take();
+        let path = self.temporary.take();
         if id.is_none() && path.is_none() {
             return;
         }
@@ -550,8 +553,8 @@ impl ConnectionPool {
     }
 
     async fn link(&self) -> Result<(Arc<Connection>, bool), Failure> {
-        let (requested, at) =
-            (Instant::now(), self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE);
+        let requested = Instant::now();
+        let at = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
         let mut line = progress::paused(self.lines[at].lock()).await;
         if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
             return Ok((Arc::clone(link), false));

@@ -32,7 +32,8 @@ fn path_of(href: &str) -> String {
 /// Parses a multistatus response. Returns `None` if it is malformed or truncated.
 pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
     let mut reader = Reader::from_str(xml);
-    let (mut found, mut text) = (Vec::<Resource>::new(), String::new());
+    let mut found = Vec::<Resource>::new();
+    let mut text = String::new();
     loop {
         match reader.read_event().ok()? {
             Event::Start(tag) => {

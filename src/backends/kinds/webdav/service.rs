@@ -182,7 +182,8 @@ impl Dav {
             return Ok(());
         }
         let whole = self.at(folder);
-        let (mut missing, mut at) = (Vec::new(), whole.as_str());
+        let mut missing = Vec::new();
+        let mut at = whole.as_str();
         while let Err(error) = self.make_one(ctx, at).await {
             let above = at.trim_end_matches('/').rfind('/').map_or("/", |end| &at[..=end]);
             if !matches!(status_of(&error), Some(404 | 409)) || above == "/" {
@@ -213,7 +214,8 @@ impl Dav {
         data: Buffer,
         is_new: bool,
     ) -> Result<()> {
-        let (mut busy, mut is_again) = (0, false);
+        let mut busy = 0;
+        let mut is_again = false;
         loop {
             let done = self.put_once(ctx, path, data.clone(), is_new).await;
             match done.as_ref().err().and_then(status_of) {
@@ -334,9 +336,11 @@ impl Dav {
             let leads = |from: &str| entry.mode().is_dir() && from.starts_with(entry.path());
             from.as_deref().is_none_or(|from| entry.path() > from || leads(from))
         };
-        let (dav, context) = (self.clone(), ctx.clone());
+        let dav = self.clone();
+        let context = ctx.clone();
         let probes = entries.into_iter().filter(is_after).map(move |entry| {
-            let (dav, ctx) = (dav.clone(), context.clone());
+            let dav = dav.clone();
+            let ctx = context.clone();
             async move {
                 let is_folder = entry.mode().is_dir();
                 let within =
@@ -462,8 +466,11 @@ impl Service for Dav {
     }
 
     fn list(&self, ctx: &OperationContext, path: &str, args: OpList) -> Result<Self::Lister> {
-        let (dav, ctx, path) = (self.clone(), ctx.clone(), path.to_owned());
-        let (after, is_deep) = (args.start_after().map(Arc::from), args.recursive());
+        let dav = self.clone();
+        let ctx = ctx.clone();
+        let path = path.to_owned();
+        let after = args.start_after().map(Arc::from);
+        let is_deep = args.recursive();
         let first = async move {
             let entries = dav.folder(&ctx, &path).await?;
             Ok::<_, Error>(if is_deep {

@@ -51,7 +51,8 @@ impl Window<'_> {
 /// Returns the offsets of the first section and the end of the data. The inner error describes
 /// damage to the archive.
 async fn bounds(files: &dyn Files, (path, len): (&str, u64)) -> Result<Result<(u64, u64), String>> {
-    let (mut head, mut wanted) = (Vec::new(), READ_MIN);
+    let mut head = Vec::new();
+    let mut wanted = READ_MIN;
     loop {
         while (head.len() as u64) < wanted.min(len) {
             let from = head.len() as u64;
@@ -101,7 +102,8 @@ pub(super) async fn sections(
         let Ok(id) = Cid::read_bytes(&mut data) else {
             return damage("invalid CID");
         };
-        let (before, named) = ((head.len() - rest.len()) as u64, (rest.len() - data.len()) as u64);
+        let before = (head.len() - rest.len()) as u64;
+        let named = (rest.len() - data.len()) as u64;
         let Some(len) = section.checked_sub(named).filter(|len| *len <= Block::MAX_LEN as u64)
         else {
             return damage("a section exceeds the maximum block size or is shorter than its CID");

@@ -183,7 +183,8 @@ async fn scan(source: &Location) -> Result<()> {
     *source.failed.lock() = None;
     let when = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
     let mut groups = Groups { source, when, number: 0, forms: Vec::new() };
-    let (mut archives, mut any) = (Vec::new(), false);
+    let mut archives = Vec::new();
+    let mut any = false;
     let mut each = |path: String, len: u64| {
         any = true;
         let file = path.rsplit('/').next().unwrap_or_default();
@@ -243,7 +244,8 @@ fn forget_old(source: &Location, archives: &[(String, u64)], when: u128) {
 
 /// Indexes the sections of one archive.
 async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
-    let (mut base, mut rows) = (0, Vec::new());
+    let mut base = 0;
+    let mut rows = Vec::new();
     let mut each = |id: Cid, offset: u64, len: u32| {
         if !Index::takes(&id) {
             return Ok(());

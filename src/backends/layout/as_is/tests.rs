@@ -40,7 +40,8 @@ fn open(folder: &Path, index: &Path) -> Arc<dyn Backend> {
 
 /// Rescans the backend and returns every block.
 async fn listed(store: &dyn Backend) -> Vec<(Cid, u64)> {
-    let (mut all, mut from) = (Vec::new(), None::<String>);
+    let mut all = Vec::new();
+    let mut from = None::<String>;
     loop {
         let page = store.list(from.as_deref(), 7).await.unwrap();
         all.extend(page.blocks);
@@ -54,7 +55,8 @@ async fn listed(store: &dyn Backend) -> Vec<(Cid, u64)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_blocks_from_existing_files_and_archives() {
     let dir = tempfile::tempdir().unwrap();
-    let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
+    let folder = dir.path().join("theirs");
+    let index = dir.path().join("index");
     fs::create_dir_all(folder.join("deep/er")).unwrap();
     // Mix large and small blocks to exercise both header-only reads and readahead.
     let mut inside: Vec<Block> = (0..60).map(|seed| block(seed, 100 + usize::from(seed))).collect();
@@ -63,7 +65,8 @@ async fn reads_blocks_from_existing_files_and_archives() {
     let plain = archive(&inside);
     fs::write(folder.join("one.car"), &plain).unwrap();
     let second = [block(200, 77), block(201, 78)];
-    let (mut newer, data) = (Vec::new(), archive(&second));
+    let mut newer = Vec::new();
+    let data = archive(&second);
     put_v2_header(&mut newer, data.len() as u64).unwrap();
     newer.extend_from_slice(&data);
     newer.extend_from_slice(b"an index, which nobody reads");
@@ -127,7 +130,8 @@ fn tree(folder: &Path) -> Vec<(std::path::PathBuf, u64)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rescan_finds_changes_and_distrusts_empty_backend() {
     let dir = tempfile::tempdir().unwrap();
-    let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
+    let folder = dir.path().join("theirs");
+    let index = dir.path().join("index");
     fs::create_dir(&folder).unwrap();
     let blocks: Vec<Block> = (0..9).map(|seed| block(seed, 1000)).collect();
     let cids: Vec<Cid> = blocks.iter().map(|one| one.cid).collect();
@@ -209,7 +213,8 @@ impl Files for HeldListing {
 #[tokio::test]
 async fn listing_ignores_a_survey_that_started_earlier() {
     let path = |block: &Block| block_paths_of(block)[0].to_str().unwrap().to_owned();
-    let (old, new) = (block(1, 10), block(2, 10));
+    let old = block(1, 10);
+    let new = block(2, 10);
     let files = Arc::new(HeldListing {
         files: watch::Sender::new(vec![path(&old)]),
         listings: watch::Sender::new(0),
@@ -225,7 +230,8 @@ async fn listing_ignores_a_survey_that_started_earlier() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_read_waits_for_the_scan() {
-    let (folder, index) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let index = tempfile::tempdir().unwrap();
     let blocks = [block(1, 100)];
     fs::write(folder.path().join("one.car"), archive(&blocks)).unwrap();
     let backend = open(folder.path(), index.path());

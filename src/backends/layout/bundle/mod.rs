@@ -161,7 +161,8 @@ impl<A: Account> BundleBackend<A> {
     /// ones.
     async fn refresh(&self, all: bool) -> Result<()> {
         let _alone = self.refreshing.lock().await;
-        let (mut from, mut seen) = (None::<String>, BTreeSet::new());
+        let mut from = None::<String>;
+        let mut seen = BTreeSet::new();
         loop {
             let page = self.account.page(from.as_deref()).await?;
             let count = page.entries.len();
@@ -428,7 +429,8 @@ impl<A: Account> BundleBackend<A> {
         let lives = |(n, _): &(usize, &(Cid, u64))| !entry.dead.0.contains(&(*n as u32));
         let living: Vec<Cid> =
             rows.iter().enumerate().filter(lives).map(|(_, (id, _))| *id).collect();
-        let (entry, this) = (&entry, self);
+        let entry = &entry;
+        let this = self;
         let reads = living.into_iter().map(|id| async move {
             let data = this.account.read(&entry.root, &id.to_string()).await?;
             let block = Block { cid: id, data: data.ok_or_else(|| this.not_found(&id))? };

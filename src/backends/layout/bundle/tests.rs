@@ -129,7 +129,9 @@ impl Account for Memory {
             return Ok(entry.clone());
         }
         kept.number += 1;
-        let (root, label, handle) = (bundle.root, bundle.label.cid, kept.number.to_string());
+        let root = bundle.root;
+        let label = bundle.label.cid;
+        let handle = kept.number.to_string();
         let entry = Entry { root, label, handle, dead: Dead::default() };
         kept.bundles.push((entry.clone(), files));
         Ok(entry)
@@ -260,7 +262,8 @@ async fn repeated_put_reuses_bundle_without_dead_blocks() {
 #[tokio::test]
 async fn two_instances_see_each_others_changes() {
     let account = memory(2);
-    let (one, two) = (account.backend(), account.backend());
+    let one = account.backend();
+    let two = account.backend();
     let all = blocks(0..6);
     for pair in all.chunks(2) {
         one.put_many(pair).await.unwrap();
@@ -271,7 +274,8 @@ async fn two_instances_see_each_others_changes() {
     one.delete_many(&cids(&all[4..])).await.unwrap();
     for opened in [&one, &two] {
         let found = opened.presence(&cids(&all)).await.unwrap();
-        let (yes, no) = (Presence::Present(4), Presence::Absent);
+        let yes = Presence::Present(4);
+        let no = Presence::Absent;
         assert_eq!(found, [no, yes, yes, yes, no, no]);
         assert_eq!(opened.list(None, 10).await.unwrap().blocks.len(), 3);
     }

@@ -165,7 +165,9 @@ impl PackBackend {
     }
 
     pub(super) fn encoded<'p>(&'p self, name: &'p str, len: u64) -> EncodedPack<'p> {
-        let (store, encoding, tables) = (&*self.pack_store, &self.encoding, &self.tables);
+        let store = &*self.pack_store;
+        let encoding = &self.encoding;
+        let tables = &self.tables;
         EncodedPack { store, encoding, tables, name, len }
     }
 
@@ -330,7 +332,8 @@ impl PackBackend {
 
     /// Reads a range of the block at `at`. Returns `None` if its pack is gone.
     async fn read_block(&self, at: &BlockLocation, mut range: Range<u64>) -> Result<Option<Bytes>> {
-        let (pack, len) = (at.pack.as_str(), self.index.length(&at.pack));
+        let pack = at.pack.as_str();
+        let len = self.index.length(&at.pack);
         // Clamp to the pack's length. A long range may be split into requests, and stores reject
         // one that starts past the end.
         if let Some(len) = len.filter(|len| *len > range.start && !is_encoded(pack)) {
@@ -479,9 +482,11 @@ impl Backend for PackBackend {
         self.usable().await?;
         // Small and large blocks are uploaded concurrently, but a DAG node must be stored after its
         // children or in the same pack.
-        let (mut small, mut large) = (Vec::new(), Vec::new());
+        let mut small = Vec::new();
+        let mut large = Vec::new();
         for block in blocks {
-            let (is_small, is_node) = (self.is_small(block), block.cid.codec() != cid::RAW);
+            let is_small = self.is_small(block);
+            let is_node = block.cid.codec() != cid::RAW;
             if is_node && is_small {
                 self.put_unpacked(&std::mem::take(&mut large)).await?;
             } else if is_node {
@@ -605,7 +610,8 @@ impl Backend for PackBackend {
         let limit = limit.clamp(1, 10_000);
         let not_one = |text: &str| check::invalid_cursor(text);
         let mut chars = from.unwrap_or_default().chars();
-        let (part, rest) = (chars.next(), chars.as_str());
+        let part = chars.next();
+        let rest = chars.as_str();
         if from.is_none() || part == Some(IN_PACKS) {
             if from.is_none() {
                 self.refresh(true).await?;

@@ -58,7 +58,8 @@ pub(super) fn outline(
         lens.iter().map(|(id, len)| vec![Ipld::Bytes(id.to_bytes()), Ipld::Integer((*len).into())]);
     let label = Block::raw(label::encode(backend, (id, created), rows)?.into());
     let header = encode_header(&[label.cid]).map_err(|error| message(&error))?;
-    let (header_len, label_len) = (header.len() as u64, label.data.len() as u64);
+    let header_len = header.len() as u64;
+    let label_len = label.data.len() as u64;
     let (rows, end) = rows_of(lens, header_len, &label.cid, label_len);
     let mut builder = IndexBuilder::default();
     builder.push(&label.cid, header_len);
@@ -66,7 +67,8 @@ pub(super) fn outline(
         let section = offset + u64::from(*len) - section_len(cid, u64::from(*len));
         builder.push(cid, section - V2_DATA_OFFSET);
     }
-    let (mut start, mut index) = (Vec::new(), Vec::new());
+    let mut start = Vec::new();
+    let mut index = Vec::new();
     let mut write = || -> std::io::Result<()> {
         put_v2_header(&mut start, end - V2_DATA_OFFSET)?;
         start.extend_from_slice(&header);
@@ -173,7 +175,8 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
 
 /// Returns a row for each section in `range`, and the offset at which the walk ended.
 pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usize) {
-    let (mut rows, mut at) = (Vec::new(), range.start);
+    let mut rows = Vec::new();
+    let mut at = range.start;
     while at < range.end && rows.len() <= BLOCKS_MAX {
         let Ok((len, prefix)) = varint(&bytes[at..range.end]) else { break };
         let section = usize::try_from(len).ok().and_then(|len| {

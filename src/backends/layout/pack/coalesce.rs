@@ -45,7 +45,8 @@ impl ReadCoalescer {
         pack: &str,
         wanted: Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (range, request) = (wanted.clone(), OnceLock::new());
+        let range = wanted.clone();
+        let request = OnceLock::new();
         let read = Arc::new(PendingRead { pack: pack.to_owned(), range, request });
         self.0.lock().push(Arc::downgrade(&read));
         tokio::time::sleep(BATCHING_DELAY).await;
@@ -71,7 +72,8 @@ impl ReadCoalescer {
         reads.sort_by(|a, b| (&a.pack, a.range.start).cmp(&(&b.pack, b.range.start)));
         let mut rest = reads.as_slice();
         while let Some(first) = rest.first() {
-            let (mut range, mut count) = (first.range.clone(), 1);
+            let mut range = first.range.clone();
+            let mut count = 1;
             while let Some(next) = rest.get(count)
                 && next.pack == first.pack
                 && next.range.start <= range.end + MAX_GAP

@@ -80,7 +80,9 @@ impl PackBackend {
     /// Dequeues as many puts as fit in one pack, discarding cancelled ones.
     fn take_waiting(&self) -> Vec<Waiting> {
         let mut waiting = self.waiting.lock();
-        let (mut bytes, mut count, mut taken) = (0usize, 0usize, Vec::new());
+        let mut bytes = 0usize;
+        let mut count = 0usize;
+        let mut taken = Vec::new();
         let mut rest = Vec::new();
         for one in waiting.drain(..) {
             let size: usize = one.blocks.iter().map(|block| block.data.len()).sum();

@@ -275,7 +275,8 @@ impl PackBackend {
         if head.retired.len() >= RETIRED_MAX {
             return Ok((0, 0));
         }
-        let (mut old, mut moved): (Vec<String>, Vec<Moved>) = (Vec::new(), Vec::new());
+        let mut old: Vec<String> = Vec::new();
+        let mut moved: Vec<Moved> = Vec::new();
         for name in group.iter().filter(|name| !head.retired.contains_key(*name)) {
             if let Some(blocks) = self.read_pack(name, dead.get(name)).await? {
                 old.push(name.clone());
@@ -348,8 +349,8 @@ impl PackBackend {
         are_second: bool,
     ) -> Result<(Vec<(String, Sealed)>, Vec<((String, u32), (String, u32))>)> {
         let mut first: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
-        let (mut parts, mut froms): (Vec<Vec<Block>>, Vec<((String, u32), (usize, u32))>) =
-            (Vec::new(), Vec::new());
+        let mut parts: Vec<Vec<Block>> = Vec::new();
+        let mut froms: Vec<((String, u32), (usize, u32))> = Vec::new();
         let mut bytes = 0;
         for Moved { from, block } in moved {
             if let Some(to) = first.get(&block.cid.to_bytes()) {

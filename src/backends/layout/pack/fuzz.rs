@@ -15,7 +15,8 @@ pub fn fuzz_pack(input: &[u8]) {
     for columns in [2, 3] {
         drop(label::parse(input, columns));
     }
-    let (pack, len) = (Bytes::copy_from_slice(input), input.len() as u64);
+    let pack = Bytes::copy_from_slice(input);
+    let len = input.len() as u64;
     for form in [PackFormat::Car, PackFormat::Parquet] {
         let mut rows = form.scan(Uuid::nil(), input).rows;
         for wanted in [len, len / 2] {

@@ -166,7 +166,8 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
     let wrong = || damaged("its label location is invalid");
     let mut words = message.split(' ');
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(wrong);
-    let (end, label_len) = (number()?, number()?);
+    let end = number()?;
+    let label_len = number()?;
     let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
     let behind = end.checked_add(label_len).filter(|at| *at < len).ok_or_else(wrong)?;
     if label_len > TEXTS_MAX as u64 {
@@ -273,7 +274,8 @@ mod tests {
             let Sealed { bytes, label } = sealed;
             let len = bytes.len() as u64;
             // The label is readable from the end of the pack in at most two reads.
-            let (mut wanted, mut steps) = (TAIL.min(len), 0);
+            let mut wanted = TAIL.min(len);
+            let mut steps = 0;
             let read = loop {
                 steps += 1;
                 match read_label(&bytes[(len - wanted) as usize..], len).unwrap() {

@@ -86,7 +86,8 @@ impl<'b> Page<'b> {
     /// Fails if the page cannot be decompressed or its values are not valid strings.
     pub fn texts(&self, most: usize) -> Result<Vec<String>> {
         let plain = self.plain(most)?;
-        let (mut rest, mut texts) = (&plain[..], Vec::new());
+        let mut rest = &plain[..];
+        let mut texts = Vec::new();
         while let Some((len, more)) = rest.split_first_chunk::<PREFIX>() {
             let len = u32::from_le_bytes(*len) as usize;
             let (text, more) =

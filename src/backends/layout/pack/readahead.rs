@@ -106,7 +106,8 @@ impl Readahead {
         };
         let Some(whole) = whole else { return Ok(None) };
         let len = whole.len() as u64;
-        let (start, end) = (wanted.start - range.start, wanted.end - range.start);
+        let start = wanted.start - range.start;
+        let end = wanted.end - range.start;
         Ok(Some(whole.slice(start.min(len) as usize..end.min(len) as usize)))
     }
 
@@ -154,7 +155,8 @@ fn register(
     range: Range<u64>,
     given: HashSet<u64>,
 ) -> Data {
-    let (data, since) = (Data::default(), Instant::now());
+    let data = Data::default();
+    let since = Instant::now();
     extents.push_back(Extent {
         pack: pack.to_owned(),
         range,

@@ -196,8 +196,9 @@ mod tests {
     #[test]
     fn only_changed_reads_conflict() {
         let conflicts = ConflictDetector::default();
-        let (one, two, three) =
-            (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+        let one = conflicts.begin(|| ()).0;
+        let two = conflicts.begin(|| ()).0;
+        let three = conflicts.begin(|| ()).0;
         assert!(commit(one, &["a"], &["a", "b"]));
         assert!(!commit(two, &["b"], &["c"]));
         assert!(commit(three, &["c"], &["a"]), "blind writes do not conflict");
@@ -210,7 +211,8 @@ mod tests {
         let conflicts = ConflictDetector::default();
         let reads = ReadSet { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
         for (written, overlaps) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
-            let (reader, writer) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+            let reader = conflicts.begin(|| ()).0;
+            let writer = conflicts.begin(|| ()).0;
             assert!(commit(writer, &[], &[written]));
             let done = reader.commit(&reads, rows(&["x"]), |_| Ok::<(), ()>(())).unwrap();
             assert_eq!(done.is_none(), overlaps, "{written}");
@@ -221,7 +223,8 @@ mod tests {
     fn history_is_pruned_after_oldest_transaction() {
         let conflicts = ConflictDetector::default();
         for _ in 0..100 {
-            let (one, two) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+            let one = conflicts.begin(|| ()).0;
+            let two = conflicts.begin(|| ()).0;
             assert!(commit(one, &[], &["a"]));
             drop(two);
         }
@@ -244,7 +247,8 @@ mod tests {
     #[test]
     fn transaction_older_than_history_conflicts() {
         let conflicts = ConflictDetector::default();
-        let (old, idle) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+        let old = conflicts.begin(|| ()).0;
+        let idle = conflicts.begin(|| ()).0;
         let long = "n".repeat(1 << 20);
         for _ in 0..100 {
             assert!(commit(conflicts.begin(|| ()).0, &["b"], &[&long]));

@@ -56,7 +56,8 @@ impl ExternalSorter {
         }
         let mut file = io::BufWriter::with_capacity(RUN_BYTES / 16, &self.file);
         let mut rows = self.starts.values().flatten().filter_map(row).peekable();
-        let (mut chunks, mut chunk) = (VecDeque::new(), RowBuffer::default());
+        let mut chunks = VecDeque::new();
+        let mut chunk = RowBuffer::default();
         while let Some(row) = rows.next() {
             if rows.peek().is_none_or(|later| later.0 != row.0) {
                 chunk.push(row);

@@ -159,7 +159,9 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
 /// Returns the offset after the last non-zero byte at or after `from`, or `from` if there is none.
 fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
     file.seek(SeekFrom::Start(from))?;
-    let (mut buffer, mut at, mut last) = (vec![0; 1 << 18], from, from);
+    let mut buffer = vec![0; 1 << 18];
+    let mut at = from;
+    let mut last = from;
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {

@@ -134,8 +134,9 @@ impl LsmTree {
                 sealed.ends.push_back(start);
             }
         })?;
-        let (memtables, sealed, changed) =
-            (Arc::new(memtables).into(), sealed.into(), Condvar::new());
+        let memtables = Arc::new(memtables).into();
+        let sealed = sealed.into();
+        let changed = Condvar::new();
         let damage = DamageNote::load(dir).map_err(io_error)?;
         Ok(Self { database, rows, blocks, log, damage, memtables, memtable_bytes, sealed, changed })
     }
@@ -172,7 +173,10 @@ impl LsmTree {
         // Take the table snapshot under the lock: a memtable is removed only after new snapshots
         // see its tables.
         let memtables = self.memtables.read();
-        let (watermark, tables) = (memtables[0].rows.read().watermark(), self.database.snapshot());
+        let newest_rows = memtables[0].rows.read();
+        let watermark = newest_rows.watermark();
+        let tables = self.database.snapshot();
+        drop(newest_rows);
         View { tree: self, watermark, memtables: Arc::clone(&memtables), tables }
     }
 
@@ -266,7 +270,8 @@ impl LsmTree {
     /// Writes a memtable to tables. `rows` is finished last, because it records that the log file
     /// is no longer needed.
     fn ingest(&self, memtable: &Memtable) -> fjall::Result<()> {
-        let (rows, keyspaces) = (memtable.rows.read(), [&self.blocks, &self.rows]);
+        let rows = memtable.rows.read();
+        let keyspaces = [&self.blocks, &self.rows];
         let mut all = [None, None];
         for (key, value) in rows.sorted() {
             let which = usize::from(!is_block_index_key(key));

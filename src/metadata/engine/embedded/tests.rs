@@ -103,7 +103,8 @@ fn close_flushes_long_log_and_later_commits_win() {
 
 #[test]
 fn bulk_commit_keeps_commit_order() {
-    let (dir, many) = (tempfile::tempdir().unwrap(), MANY);
+    let dir = tempfile::tempdir().unwrap();
+    let many = MANY;
     let open = || EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     let now = |engine: &EmbeddedEngine| firsts(engine.snapshot().unwrap().as_ref(), b'k');
     let engine = open();
@@ -167,7 +168,8 @@ fn memtables_stay_bounded_under_load() {
     let most = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for writer in 0..4u16 {
-            let (engine, most) = (&engine, &most);
+            let engine = &engine;
+            let most = &most;
             scope.spawn(move || {
                 for n in 0..12_000u16 {
                     engine.admit().unwrap();
@@ -198,7 +200,8 @@ fn base_checkpoint_does_not_pin_new_memtables() {
         let name = tests::name(&n.to_string());
         tree.create(Ino::ROOT, &name, &tests::node(FileKind::File)).unwrap();
     }
-    let (mut written, mut most) = (0u32, 0);
+    let mut written = 0u32;
+    let mut most = 0;
     let mut write = |_| {
         for _ in 0..400 {
             engine.admit()?;

@@ -66,7 +66,8 @@ struct Version<'r> {
 }
 
 fn head(key: &[u8]) -> KeyPrefix {
-    let (mut head, len) = ([0; 16], key.len().min(16));
+    let mut head = [0; 16];
+    let len = key.len().min(16);
     head[..len].copy_from_slice(&key[..len]);
     let head = u128::from_be_bytes(head);
     ((head >> 64) as u64, head as u64)
@@ -95,8 +96,8 @@ impl Slot {
 impl VersionedRows {
     /// Creates an empty store with capacity for `bytes` of rows and `keys` keys.
     pub fn with_capacity(bytes: usize, keys: usize) -> Self {
-        let (versions, newest) =
-            (RowBuffer(Vec::with_capacity(bytes)), HashTable::with_capacity(keys));
+        let versions = RowBuffer(Vec::with_capacity(bytes));
+        let newest = HashTable::with_capacity(keys);
         Self { versions, newest, order: Mutex::default() }
     }
 
@@ -117,8 +118,8 @@ impl VersionedRows {
 
     /// Adds a version of a row.
     pub fn put(&mut self, row: Row<'_>) {
-        let (slot, versions) =
-            (Slot { hash: hash(row.0), at: self.watermark() as u32 }, &self.versions);
+        let slot = Slot { hash: hash(row.0), at: self.watermark() as u32 };
+        let versions = &self.versions;
         let is_same = |other: &Slot| other.matches_key(versions, row.0, slot.hash);
         let older = match self.newest.entry(spread(slot.hash), is_same, |other| spread(other.hash))
         {
@@ -193,7 +194,8 @@ struct Cursor<'k, F> {
 impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     fn peek(&mut self) -> Option<(Row<'_>, usize)> {
         while self.at == self.page.0.len() {
-            let (from, rows) = (self.from.take()?, (self.rows)());
+            let from = self.from.take()?;
+            let rows = (self.rows)();
             let mut order = rows.order.lock();
             if self.len == PAGE.0 {
                 rows.sort_new_keys(&mut order, self.range);

@@ -116,8 +116,8 @@ fn list_file_starts(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// Truncates a file at the start of `tail`, and saves the tail in a `.torn` file next to it.
 pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
-    let (file, kept) =
-        (File::options().read(true).write(true).open(path)?, path.with_extension("torn"));
+    let file = File::options().read(true).write(true).open(path)?;
+    let kept = path.with_extension("torn");
     let mut bytes = vec![0; (tail.end - tail.start) as usize];
     file.read_exact_at(&mut bytes, tail.start)?;
     replace_file(&kept, &bytes, 0o600)?;
@@ -169,7 +169,8 @@ impl Wal {
         from: Option<u64>,
         replay: &mut dyn FnMut(Replayed<'_>),
     ) -> Result<Self> {
-        let (mut start, mut starts) = (from.unwrap_or(0), list_file_starts(dir).map_err(io_error)?);
+        let mut start = from.unwrap_or(0);
+        let mut starts = list_file_starts(dir).map_err(io_error)?;
         if from.is_none() && starts.is_empty() {
             File::create_new(path_of(dir, start)).map_err(io_error)?;
         } else if !starts.contains(&start) {
@@ -180,7 +181,8 @@ impl Wal {
         let (file, end) = loop {
             starts.retain(|later| *later > start);
             let path = path_of(dir, start);
-            let (bytes, mut end) = (std::fs::read(&path).map_err(io_error)?, start);
+            let bytes = std::fs::read(&path).map_err(io_error)?;
+            let mut end = start;
             while let Some(record) = parse_record(&bytes[(end - start) as usize..], end, 0) {
                 end += record.len as u64;
                 replay(Replayed::Commit(record.rows));
@@ -293,8 +295,9 @@ impl Wal {
             }
             state.is_syncing = true;
             state.preallocate_zeros();
-            let (end, start, is_named) =
-                (state.end, state.start, state.durable_name_start == state.start);
+            let end = state.end;
+            let start = state.start;
+            let is_named = state.durable_name_start == state.start;
             let mut files = std::mem::take(&mut state.unsynced);
             files.push(Arc::clone(&state.file));
             let result = MutexGuard::unlocked(&mut state, || {

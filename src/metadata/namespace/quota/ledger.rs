@@ -54,7 +54,8 @@ pub(crate) struct Quota {
 impl Quota {
     pub fn row(&self) -> Vec<u8> {
         let unsigned = |n: i64| n.max(0).cast_unsigned();
-        let (bytes, inodes) = (unsigned(self.used.bytes), unsigned(self.used.inodes));
+        let bytes = unsigned(self.used.bytes);
+        let inodes = unsigned(self.used.inodes);
         encode(&UsageRecord { bytes, inodes, counted: self.counted })
     }
 
@@ -191,7 +192,8 @@ pub(super) fn find_quota_chain(
     directory: Ino,
     is_quota: &dyn Fn(Ino) -> bool,
 ) -> Result<Option<QuotaChain>> {
-    let (mut at, mut chain) = (directory, Vec::new());
+    let mut at = directory;
+    let mut chain = Vec::new();
     for _ in 0..MAX_DEPTH {
         if is_quota(at) {
             chain.push(at);

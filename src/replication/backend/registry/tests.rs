@@ -11,7 +11,8 @@ fn registry() -> Registry {
 
 fn with_one() -> (Registry, BackendId, Arc<MemoryBackend>) {
     let registry = registry();
-    let (id, place): (BackendId, _) = ("a".parse().unwrap(), Arc::new(MemoryBackend::new("a")));
+    let id: BackendId = "a".parse().unwrap();
+    let place = Arc::new(MemoryBackend::new("a"));
     place.set_durable(true);
     let spec = BackendSpec { id: id.clone(), url: "memory:a".into() };
     let backend = Arc::clone(&place) as Arc<dyn Backend>;
@@ -127,7 +128,8 @@ fn unopened_backend_counts_as_expected_location() {
     let error = BackendError::new(ErrorKind::Unavailable, "not mounted");
     registry.add(spec, BackendRecord::default(), Err(error));
     let places = registry.places();
-    let (none, policy) = (DomainSet::default(), Policy::default());
+    let none = DomainSet::default();
+    let policy = Policy::default();
     assert_eq!((places.reachable(&none, 0, &policy), places.configured(&none, &policy)), (1, 2));
     assert_eq!(registry.statuses()[0].last_error, "not mounted");
 }

@@ -70,7 +70,8 @@ impl Checkpointer {
         policy: &Policy,
         patience: Patience,
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
-        let (this, policy) = (Arc::clone(self), policy.clone());
+        let this = Arc::clone(self);
+        let policy = policy.clone();
         async move {
             let mut voters = VoterWait::new(&this.registry, &policy);
             let mut deadline = LevelDeadline::new(

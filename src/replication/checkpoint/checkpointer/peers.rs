@@ -70,7 +70,8 @@ impl Checkpointer {
     }
 
     pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
-        let (peer, current) = (self.peer(id), self.registry.get(id));
+        let peer = self.peer(id);
+        let current = self.registry.get(id);
         peer.reconciled.zip(current).is_some_and(|((opening, request), current)| {
             request == peer.requested
                 && !opening.down.is_cancelled()
@@ -284,7 +285,8 @@ impl Checkpointer {
                     .map(|backend| (self.trim_for(self.held_by(&id)), id, backend))
             })
             .collect();
-        let (ownership, bridge) = (Arc::clone(&self.session.ownership), self.bridge.clone());
+        let ownership = Arc::clone(&self.session.ownership);
+        let bridge = self.bridge.clone();
         let streams = Arc::clone(&self.streams);
         let release = move |(trim, id, backend): &(Option<Trim>, BackendId, Arc<dyn Backend>)| {
             let source = Source { backend, bridge: &bridge };

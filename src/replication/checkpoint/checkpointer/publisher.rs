@@ -70,7 +70,8 @@ impl<'c> Publisher<'c> {
 
     /// Runs until the volume closes or is fenced, or the backend is removed.
     pub fn run(&mut self) {
-        let (checkpointer, id) = (self.checkpointer, self.id);
+        let checkpointer = self.checkpointer;
+        let id = self.id;
         let registry = &checkpointer.registry;
         while !checkpointer.shutdown.is_triggered() && !checkpointer.is_fenced() {
             if !registry.contains(id) {
@@ -157,7 +158,8 @@ impl<'c> Publisher<'c> {
     }
 
     fn work(&mut self, source: &Source<'_>, opening: Opening, writable: bool) -> Result<bool> {
-        let (checkpointer, id) = (self.checkpointer, self.id);
+        let checkpointer = self.checkpointer;
+        let id = self.id;
         let session = &checkpointer.session;
         let idle = checkpointer.registry.activity().is_idle();
         let overdue = self.reconciled_at.is_none_or(|at| at.elapsed() >= session.recheck);
@@ -203,8 +205,8 @@ impl<'c> Publisher<'c> {
             }
             if self.check_with_head(source)? {
                 let bytes = manifest.encode()?.into();
-                let (sequence, trim) =
-                    (manifest.sequence, checkpointer.trim_for(manifest.sequence));
+                let sequence = manifest.sequence;
+                let trim = checkpointer.trim_for(manifest.sequence);
                 self.publish(source, Head { cid, bytes, manifest, journal: None }, have)?;
                 if let Some(trim) = trim.filter(|_| checkpointer.held_by(id) == sequence) {
                     unless_deletion_is_refused(checkpointer.trim(id, source, trim))?;
@@ -274,8 +276,10 @@ impl<'c> Publisher<'c> {
     }
 
     fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<()> {
-        let (checkpointer, id) = (self.checkpointer, self.id);
-        let (session, volume) = (&checkpointer.session, &checkpointer.options.volume);
+        let checkpointer = self.checkpointer;
+        let id = self.id;
+        let session = &checkpointer.session;
+        let volume = &checkpointer.options.volume;
         let mut note = BackendNote::load(&checkpointer.namespace, id)?;
         let is_inherited = note.claim.is_none() && checkpointer.registry.term().get().is_some();
         let claims = session.ownership.claims(id, source)?;
@@ -362,7 +366,8 @@ impl<'c> Publisher<'c> {
 
     /// Lists the journal. An owner also fences the other streams, and audits its own.
     fn list_journal(&self, source: &Source<'_>, writable: bool) -> Result<Vec<Segment>> {
-        let (checkpointer, own) = (self.checkpointer, self.checkpointer.segment_id(0));
+        let checkpointer = self.checkpointer;
+        let own = self.checkpointer.segment_id(0);
         if !writable {
             return segments::list(source, own.volume);
         }
@@ -373,7 +378,8 @@ impl<'c> Publisher<'c> {
 
     /// Returns a head with the journal records that follow it. An owner skips those that it knows.
     fn tip(&self, source: &Source<'_>, head: &Head, journal: &[Segment]) -> Result<Head> {
-        let (checkpointer, stream) = (self.checkpointer, head.manifest.writer.stream());
+        let checkpointer = self.checkpointer;
+        let stream = head.manifest.writer.stream();
         let sequence = segments::last_record(source, journal, stream)?;
         let last = Version { writer: stream.to_string(), sequence };
         let is_known = if stream == checkpointer.options.writer.stream() {
@@ -391,7 +397,8 @@ impl<'c> Publisher<'c> {
     /// Records diverged heads as conflicts. Returns whether the backend's own head is a new one.
     fn compare(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
         let checkpointer = self.checkpointer;
-        let (history, sources) = (checkpointer.history(), std::slice::from_ref(source));
+        let history = checkpointer.history();
+        let sources = std::slice::from_ref(source);
         let conflicts = &checkpointer.conflicts;
         // A recovery seals and rolls back files, which does not diverge from a writer that continues.
         let recovered = checkpointer.session.recovered.as_ref();
@@ -424,7 +431,8 @@ impl<'c> Publisher<'c> {
                     == Relation::Ahead);
         if ahead && owns {
             // The tree cannot be replaced under a mount, and any write would now diverge.
-            let (known, found) = (history.highest(), head.manifest.sequence);
+            let known = history.highest();
+            let found = head.manifest.sequence;
             let location = source.backend.location();
             checkpointer.fence(format!(
                 "backend \"{}\" has newer changes (checkpoint {found}); unmount and mount again to \
@@ -442,7 +450,8 @@ impl<'c> Publisher<'c> {
     }
 
     fn distrust(&self, reason: &str) -> Result<()> {
-        let (checkpointer, id) = (self.checkpointer, self.id);
+        let checkpointer = self.checkpointer;
+        let id = self.id;
         let Some(record) = checkpointer.registry.distrust(id) else { return Ok(()) };
         checkpointer.namespace.set_backend_record(id, Some(&record))?;
         checkpointer.namespace.engine().persist()?;
@@ -493,8 +502,11 @@ impl<'c> Publisher<'c> {
 
     /// Uploads the files after checkpoint `have`, then the manifest, then its name.
     fn publish(&mut self, source: &Source<'_>, head: Head, have: u64) -> Result<()> {
-        let (checkpointer, id, backend) = (self.checkpointer, self.id, source.backend);
-        let (ownership, manifest) = (&checkpointer.session.ownership, Arc::clone(&head.manifest));
+        let checkpointer = self.checkpointer;
+        let id = self.id;
+        let backend = source.backend;
+        let ownership = &checkpointer.session.ownership;
+        let manifest = Arc::clone(&head.manifest);
         let newest = self.heads.names.last().copied().unwrap_or((0, cid::of_nothing()));
         let is_there = newest == (manifest.sequence, head.cid);
         let replaces_damaged = newest == (manifest.sequence, cid::of_nothing());
@@ -502,7 +514,8 @@ impl<'c> Publisher<'c> {
             // A recovery starts from the highest name, so the owner's must be the highest.
             return checkpointer.rewrite_above(newest.0);
         }
-        let (start, tracker) = (Instant::now(), checkpointer.registry.tracker(id));
+        let start = Instant::now();
+        let tracker = checkpointer.registry.tracker(id);
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
         let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
         // A new session publishes the whole checkpoint, most of which is there. A full upload also

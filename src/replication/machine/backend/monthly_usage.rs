@@ -24,7 +24,8 @@ pub struct Spent {
 /// Returns the days from 1970-01-01 to the first of `month` in the proleptic Gregorian calendar.
 fn first_day(month: i64) -> i64 {
     // Start the year in March, so that the leap day is its last day.
-    let (year, of_year) = ((month - 2).div_euclid(12), (month - 2).rem_euclid(12));
+    let year = (month - 2).div_euclid(12);
+    let of_year = (month - 2).rem_euclid(12);
     let days = (153 * of_year + 2) / 5;
     year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + days - 719_468
 }

@@ -73,7 +73,8 @@ impl Source<'_> {
 
     /// Returns the sort key; lower is better.
     fn rank(&self, bytes: u64, by_cost: bool) -> Rank<'_> {
-        let (time, cost) = (u128::from(half_doublings(self.time())), self.cost(bytes));
+        let time = u128::from(half_doublings(self.time()));
+        let cost = self.cost(bytes);
         let (first, second) = if by_cost { (cost, time) } else { (time, cost) };
         let absent = self.holds == Holds::No;
         ((absent, self.trust, first, second), (self.busy, self.time(), self.id))
@@ -105,14 +106,17 @@ mod tests {
     const MS: fn(u64) -> Duration = Duration::from_millis;
 
     fn place(id: &BackendId) -> Source<'_> {
-        let (price, known) = (Price::default(), Some(MS(10)));
-        let (trust, holds) = (Trust::Good, Holds::Verified);
+        let price = Price::default();
+        let known = Some(MS(10));
+        let trust = Trust::Good;
+        let holds = Holds::Verified;
         Source { id, trust, holds, expected: known, expected_now: known, busy: 0, price }
     }
 
     fn first(change: impl Fn(&mut Source<'_>, &mut Source<'_>), by_cost: bool) -> &'static str {
         let ids: [BackendId; 2] = ["a".parse().unwrap(), "b".parse().unwrap()];
-        let (mut a, mut b) = (place(&ids[0]), place(&ids[1]));
+        let mut a = place(&ids[0]);
+        let mut b = place(&ids[1]);
         change(&mut a, &mut b);
         let mut both = [a, b];
         order(&mut both, 1 << 20, by_cost);

@@ -226,8 +226,9 @@ mod tests {
 
     #[test]
     fn hedge_delay_is_shorter_for_fast_steady_backends() {
-        let (mut even, mut uneven, mut slow) =
-            (Speed::default(), Speed::default(), Speed::default());
+        let mut even = Speed::default();
+        let mut uneven = Speed::default();
+        let mut slow = Speed::default();
         for n in 0..100 {
             even.answered(MIB, Duration::from_micros(900), at(0));
             uneven.answered(MIB, MS(if n % 2 == 0 { 10 } else { 110 }), at(0));

@@ -342,8 +342,9 @@ impl Fleet {
         let Some(member) = self.members.get_mut(id).filter(|member| member.open) else {
             return false;
         };
-        let (state, before, seen) =
-            (member.state(), member.health.state, member.health.in_places());
+        let state = member.state();
+        let before = member.health.state;
+        let seen = member.health.in_places();
         let away = member.health.away_since.map(|start| since(start, now));
         let back = member.health.reached(state, now) == Some(HealthChange::Back);
         let after = member.health.state;
@@ -371,7 +372,8 @@ impl Fleet {
     /// Records a failed request. Returns true if the backend stopped accepting writes.
     pub fn failed(&mut self, id: &BackendId, error: &BackendError, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id) else { return false };
-        let (before, seen) = (member.health.state, member.health.in_places());
+        let before = member.health.state;
+        let seen = member.health.in_places();
         let change = member.health.failed(error, now);
         let after = member.health.state;
         if seen != member.health.in_places() {
@@ -529,7 +531,8 @@ impl Fleet {
 
     /// Updates the replica bytes of each backend from its `(count, bytes)` counters.
     pub fn set_held(&mut self, held: &BTreeMap<BackendId, (u64, u64)>) {
-        let (mut more, mut changed) = (false, false);
+        let mut more = false;
+        let mut changed = false;
         for (id, member) in &mut self.members {
             let stopped = member.stopped();
             let before =

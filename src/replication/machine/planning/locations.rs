@@ -131,7 +131,8 @@ impl Candidate {
 impl DomainSet {
     /// Adds a domain. Returns false if it was already present.
     pub fn insert(&mut self, number: usize) -> bool {
-        let (word, bit) = (number / 64, 1u64 << (number % 64));
+        let word = number / 64;
+        let bit = 1u64 << (number % 64);
         if self.others.len() < word {
             self.others.resize(word, 0);
         }

@@ -104,7 +104,8 @@ mod tests {
         for n in 0..WINDOW {
             assert!(moves.add(cid::of_raw(&n.to_le_bytes()), &a, &b));
         }
-        let (first, other) = (cid::of_raw(&0usize.to_le_bytes()), cid::of_raw(b"other"));
+        let first = cid::of_raw(&0usize.to_le_bytes());
+        let other = cid::of_raw(b"other");
         assert!(!moves.add(other, &a, &b), "the set is full");
         assert!(moves.add(first, &a, &c), "an existing migration can be retargeted");
         assert_eq!(moves.of(&first), Some(&(a.clone(), c)));

@@ -42,7 +42,8 @@ impl Content<'_> {
             let copy = self.record.copies.iter().find(|copy| copy.backend == *id)?;
             places.standing(copy).map(|(_, standing)| standing)
         };
-        let (source, sink) = (&places.all[from], &places.all[to]);
+        let source = &places.all[from];
+        let sink = &places.all[to];
         if standing(from) != Some(Standing::Good) || self.is_unwanted(source, moment) {
             return Stage::Done;
         }
@@ -91,7 +92,8 @@ impl Content<'_> {
         tier: Option<&str>,
         moment: &Moment<'_>,
     ) -> Result<(), &'static str> {
-        let (places, policy) = (moment.places, self.policy);
+        let places = moment.places;
+        let policy = self.policy;
         let apart = |numbers: &mut dyn Iterator<Item = usize>| {
             let mut domains = DomainSet::default();
             for number in numbers {

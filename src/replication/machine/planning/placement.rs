@@ -141,7 +141,8 @@ impl<'r> Ranking<'r> {
     /// Returns the rank of a location under the policy's strategy.
     #[must_use]
     pub fn of(&self, place: &Candidate) -> Rank {
-        let (bytes, policy) = (self.bytes, self.policy);
+        let bytes = self.bytes;
+        let policy = self.policy;
         let spread = |weight| rendezvous(self.hash, &place.id, weight);
         match policy.strategy {
             Strategy::Balanced => Rank(0, spread(tenths(place))),
@@ -254,7 +255,8 @@ pub fn certain<'p>(policy: &Policy, bytes: u64, places: &'p Places) -> Option<Ve
     if let Some(local) = places.local_replica() {
         covered.insert(places.domain(local, policy.distinct));
     }
-    let (root, copies) = (&Cid::default(), usize::from(policy.target));
+    let root = &Cid::default();
+    let copies = usize::from(policy.target);
     let wanted =
         Wanted { root, bytes: 0, policy, copies, tier: None, successor: None, untimely: &[] };
     let Choice { selected, passed_over } = choose(&wanted, &covered, &[], places);

@@ -429,7 +429,8 @@ impl<'c> Content<'c> {
 /// Returns the replication state and the plan for one content.
 #[must_use]
 pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
-    let (policy, record) = (content.policy, content.record);
+    let policy = content.policy;
+    let record = content.record;
     let sorted = content.sorted(moment);
     let copies = sorted.held.len();
     let pin = judge(policy.min, policy.target, policy.max, copies);
@@ -573,7 +574,8 @@ impl<'w> PlanBuilder<'w> {
     }
 
     fn choose(&self, copies: usize, tier: Option<&str>) -> Choice {
-        let (content, now) = (self.content, self.moment.now);
+        let content = self.content;
+        let now = self.moment.now;
         // Do not create a replica that would be released immediately.
         let all = self.moment.places.all.iter().enumerate();
         let untimely: Vec<usize> = if content.policy.tiers.is_empty() {
@@ -637,7 +639,8 @@ impl<'w> PlanBuilder<'w> {
 
     /// Returns the domains with a replica in the rule's tier.
     fn in_tier(&self, rule: &TierRule) -> DomainSet {
-        let (policy, places) = (self.content.policy, self.moment.places);
+        let policy = self.content.policy;
+        let places = self.moment.places;
         let mut have = DomainSet::default();
         for number in self.holding.iter().filter(|n| of_tier(&places.all[**n], &rule.tier)) {
             have.insert(places.domain(*number, policy.distinct));
@@ -648,7 +651,8 @@ impl<'w> PlanBuilder<'w> {
     /// Returns how many more replicas tier rules may add. Any above `max` would be trimmed and
     /// recreated forever. Replicas that no tier needs can be displaced, so they are not counted.
     fn tier_capacity(&self) -> usize {
-        let (policy, places) = (self.content.policy, self.moment.places);
+        let policy = self.content.policy;
+        let places = self.moment.places;
         let active = |rule: &&TierRule| is_active(rule, self.content.record, self.moment.now);
         let asked_for = policy.tiers.iter().filter(active);
         let asked_for = asked_for.map(|rule| self.in_tier(rule).len().min(rule.copies.into()));
@@ -658,7 +662,8 @@ impl<'w> PlanBuilder<'w> {
 
     /// Returns whether the tier has a backend that could take a replica if it were reachable.
     fn tier_has_candidate(&self, tier: &str, have: &DomainSet) -> bool {
-        let (places, policy) = (self.moment.places, self.content.policy);
+        let places = self.moment.places;
+        let policy = self.content.policy;
         places.all.iter().enumerate().any(|(number, place)| {
             of_tier(place, tier)
                 && place.state != BackendState::ReadOnly
@@ -680,7 +685,8 @@ impl<'w> PlanBuilder<'w> {
     /// Repairs bad replicas in place even when the target is met, up to `max`. This costs only the
     /// transfer of the bad blocks.
     fn repair(&mut self) {
-        let (policy, places) = (self.content.policy, self.moment.places);
+        let policy = self.content.policy;
+        let places = self.moment.places;
         for number in &self.sorted.damaged {
             let place = &places.all[*number];
             if self.holding.len() < usize::from(policy.max)
@@ -698,7 +704,8 @@ impl<'w> PlanBuilder<'w> {
 
     /// Returns whether the content is below its target and more replicas are possible.
     fn is_short(&self) -> bool {
-        let (policy, places) = (self.content.policy, self.moment.places);
+        let policy = self.content.policy;
+        let places = self.moment.places;
         let have = self.sorted.kept_domains.len();
         have < usize::from(policy.target)
             && have < places.configured(&self.sorted.kept_domains, policy)
@@ -711,8 +718,10 @@ impl<'w> PlanBuilder<'w> {
 
     /// Returns the reason why needed work is blocked, or `None` if no replica is missing.
     fn missing(&self) -> Option<String> {
-        let (policy, places) = (self.content.policy, self.moment.places);
-        let (have, target) = (self.sorted.kept_domains.len(), usize::from(policy.target));
+        let policy = self.content.policy;
+        let places = self.moment.places;
+        let have = self.sorted.kept_domains.len();
+        let target = usize::from(policy.target);
         if !self.is_short() && self.short_tier.is_none() {
             let id = &places.all[self.incomplete?].id;
             return Some(format!("{id} has complete=1 and cannot take a copy now"));

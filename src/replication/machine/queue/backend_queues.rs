@@ -268,7 +268,8 @@ impl Lanes {
     /// Reprioritizes a content's queued tasks to match its current risk.
     pub fn reorder(&mut self, root: &Cid, risk: Risk) {
         let Some(busy) = self.busy.get_mut(root) else { return };
-        let (old, new) = (busy.key, (risk, *root));
+        let old = busy.key;
+        let new = (risk, *root);
         if old == new {
             return;
         }
@@ -315,7 +316,8 @@ impl Lanes {
     /// Empties a backend's queue and replans its contents, possibly for other backends.
     pub fn empty(&mut self, id: &BackendId) {
         let Some(lane) = self.by_backend.get_mut(id) else { return };
-        let (small, large) = (std::mem::take(&mut lane.small), std::mem::take(&mut lane.large));
+        let small = std::mem::take(&mut lane.small);
+        let large = std::mem::take(&mut lane.large);
         lane.waiting = 0;
         let tasks = small.into_values().chain(large.into_values());
         let roots: Vec<Cid> = tasks.map(|task| task.root).collect();
@@ -355,8 +357,8 @@ impl Lanes {
             };
             lane.in_hand.values().for_each(|task| found(task, true, 0));
             let mut before = lane.bytes_in_hand();
-            let (mut small, mut large) =
-                (lane.small.iter().peekable(), lane.large.iter().peekable());
+            let mut small = lane.small.iter().peekable();
+            let mut large = lane.large.iter().peekable();
             loop {
                 let next = match (small.peek(), large.peek()) {
                     (Some((a, _)), Some((b, _))) if a < b => small.next(),

@@ -58,7 +58,8 @@ impl Batcher {
             return None;
         }
         let begun = *self.since.get_or_insert(now);
-        let (mut bytes, is_long) = (0u64, self.most >= LONG_DELAY);
+        let mut bytes = 0u64;
+        let is_long = self.most >= LONG_DELAY;
         let ready = small.len() >= MAX_BATCH_CONTENTS
             || is_long && waited_for.flushed.is_some_and(|at| since(at, now) < FLUSH_TIME)
             || since(begun, now) >= self.most
@@ -79,7 +80,8 @@ pub(crate) fn take_batch<K: Ord>(
     most: usize,
     most_bytes: u64,
 ) -> Vec<Task> {
-    let (mut taken, mut bytes) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut bytes = 0;
     while let Some(entry) = small.first_entry() {
         bytes += entry.get().bytes;
         if taken.len() >= most || (bytes > most_bytes && !taken.is_empty()) {

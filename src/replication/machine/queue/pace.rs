@@ -34,7 +34,8 @@ impl Pace {
     /// rates have been measured.
     pub(crate) fn overall(queues: &[Self]) -> Option<(u64, Duration)> {
         let is_idle = queues.iter().all(|queue| queue.before == 0);
-        let (mut rate, mut left) = (0.0, Duration::ZERO);
+        let mut rate = 0.0;
+        let mut left = Duration::ZERO;
         for queue in queues.iter().filter(|queue| is_idle || queue.before > 0) {
             rate += queue.bytes_per_second;
             if !is_idle {
@@ -54,7 +55,9 @@ mod tests {
     #[test]
     fn idle_queues_do_not_inflate_the_rate() {
         let queue = |before, bytes_per_second| Pace { before, bytes_per_second };
-        let (idle, slow, fast) = (queue(0, 1e9), queue(2500, 1000.0), queue(4000, 4000.0));
+        let idle = queue(0, 1e9);
+        let slow = queue(2500, 1000.0);
+        let fast = queue(4000, 4000.0);
         assert_eq!(Pace::overall(&[idle, slow, fast]), Some((5000, Duration::from_secs(3))));
         assert_eq!(Pace::overall(&[idle, queue(0, 0.0)]), Some((1_000_000_000, Duration::ZERO)));
         assert_eq!(Pace::overall(&[slow, queue(1, 0.0)]), None);

@@ -55,7 +55,9 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(seed);
             let rate = random.u64(1..1_000_000);
             let start = Timestamp { seconds: 1000, nanoseconds: 0 };
-            let (mut now, mut taken, mut last) = (start, 0, 0);
+            let mut now = start;
+            let mut taken = 0;
+            let mut last = 0;
             let mut bucket = Bucket::new(rate, start);
             while since(start, now) < Duration::from_secs(100) {
                 if let Some(until) = bucket.wait(now) {

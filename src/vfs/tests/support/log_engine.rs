@@ -35,7 +35,8 @@ impl LogEngine {
     /// Returns the engine as recovered after a power cut.
     pub fn after_cut(&self, random: &mut fastrand::Rng) -> Self {
         let log = self.log.lock();
-        let (least, most) = (log.persisted, log.commits.len());
+        let least = log.persisted;
+        let most = log.commits.len();
         let kept = match random.u8(0..4) {
             0 => least,
             1 => most,

@@ -24,7 +24,8 @@ use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
 /// Polls until background work makes `is_done` true. Panics on timeout.
 #[track_caller]
 pub fn wait_until(is_done: impl Fn() -> bool) {
-    let (start, pace) = (Instant::now(), Shutdown::default());
+    let start = Instant::now();
+    let pace = Shutdown::default();
     while !is_done() {
         assert!(start.elapsed() < TIMEOUT);
         assert!(!pace.wait(Duration::from_millis(1)));
@@ -303,7 +304,8 @@ impl TestVolume {
 
     /// Opens the engine, retrying while the thread that dropped it last is still closing its files.
     fn open_engine(&self) -> EmbeddedEngine {
-        let (start, pace) = (Instant::now(), Shutdown::default());
+        let start = Instant::now();
+        let pace = Shutdown::default();
         loop {
             match EmbeddedEngine::open(&self.path("meta"), 1 << 20) {
                 Err(error) if error.to_string().contains("in use") => {
@@ -322,7 +324,8 @@ impl TestVolume {
         shutdown.trigger();
         drop((vfs, namespace));
         let own = matches!(&self.disk, Disk::Simulated(..));
-        let (start, pace) = (Instant::now(), Shutdown::default());
+        let start = Instant::now();
+        let pace = Shutdown::default();
         while engine.strong_count() > usize::from(own) {
             assert!(start.elapsed() < TIMEOUT, "a thread did not exit");
             assert!(!pace.wait(Duration::from_millis(1)));

@@ -152,7 +152,9 @@ impl Collector {
 
     /// Starts the collector thread, which runs until shutdown.
     pub fn start(self) -> std::io::Result<()> {
-        let (mut last, mut released, mut more) = (Instant::now(), 0, false);
+        let mut last = Instant::now();
+        let mut released = 0;
+        let mut more = false;
         let activity = self.replicator.registry().activity().clone();
         let mut regular =
             overdue::first_delay(self.since_noted_pass(), self.interval, self.interval);
@@ -169,7 +171,8 @@ impl Collector {
         );
         Worker::new("cairn-collect").every(schedule, move || {
             let now = self.namespace.released_bytes() + self.store.aside_bytes();
-            let (since, garbage_bytes) = (last.elapsed(), now - released);
+            let since = last.elapsed();
+            let garbage_bytes = now - released;
             let commits = self.namespace.commits();
             let unchanged = activity.is_idle() && collected_at == Some(commits);
             let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { regular };
@@ -205,7 +208,8 @@ impl Collector {
                         "collected garbage in the local store"
                     );
                     if report.blocks_removed > 0 {
-                        let (blocks, bytes) = (report.blocks_removed, ByteSize(report.bytes_freed));
+                        let blocks = report.blocks_removed;
+                        let bytes = ByteSize(report.bytes_freed);
                         let detail = format!("{blocks} blocks, {bytes} reclaimed");
                         let local = BackendId::local();
                         self.events.emit_at(EventKind::BlockCollected, &local, "store", &detail);

@@ -20,7 +20,8 @@ const LONG_S: u64 = HOUR_S / KEPT_PER_HOUR as u64;
 /// Age counts from the next point, since a point is the state of the tree until then. The newest
 /// one of a quiet volume therefore stays, unless no more points are created.
 pub(super) fn expired(points: &[RestorePoint], now_s: u64, keep_s: u64, is_on: bool) -> Vec<u64> {
-    let (mut numbers, mut hours) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut numbers = Vec::new();
+    let mut hours = BTreeMap::<_, Vec<_>>::new();
     for point in points.iter().filter(|point| !point.is_pinned() && !point.is_kept(now_s)) {
         let until_s =
             point.end.map_or(if is_on { now_s } else { point.mounted_s }, |end| end.mounted_s);

@@ -110,7 +110,8 @@ fn prune_keeps_the_sound_one_of_two_copies() {
 #[test]
 fn prune_honours_rules_holds_and_locks() {
     let world = World::mountable();
-    let (site, mut random) = (Site::new(&world), Random::new(5));
+    let site = Site::new(&world);
+    let mut random = Random::new(5);
     site.write("constant", &random.bytes(100_000));
     let mut ids = Vec::new();
     for _ in 0..4 {

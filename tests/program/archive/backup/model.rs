@@ -90,8 +90,8 @@ impl Model<'_> {
         for backup in verified.json()["backups"].as_array().unwrap() {
             let restored = self.site.restore("out", &["--at", &id(backup)]);
             let report = restored.json();
-            let (mut damaged, mut affected) =
-                (paths(&report["damaged"]), paths(&backup["affected"]));
+            let mut damaged = paths(&report["damaged"]);
+            let mut affected = paths(&backup["affected"]);
             damaged.sort_unstable();
             affected.sort_unstable();
             assert_eq!(damaged, affected);
@@ -114,7 +114,8 @@ impl Model<'_> {
 #[test]
 fn every_listed_backup_restores_or_is_reported() {
     let world = World::mountable();
-    let (site, random) = (Site::new(&world), Random::new(seed()));
+    let site = Site::new(&world);
+    let random = Random::new(seed());
     let mut model = Model { site, random, trees: BTreeMap::new(), has_damage: false };
     model.change_files();
     model.backup();

@@ -35,7 +35,8 @@ fn restore_needs_no_volume_and_keeps_attributes() {
 #[test]
 fn later_backups_write_only_changes() {
     let world = World::mountable();
-    let (site, mut random) = (Site::new(&world), Random::new(1));
+    let site = Site::new(&world);
+    let mut random = Random::new(1);
     let mut large = random.bytes(9 << 20);
     site.write("large", &large);
     site.write("a/small", b"one");
@@ -92,7 +93,8 @@ fn conflicts_follow_the_chosen_action() {
         site.write(name, b"backup");
     }
     site.create(&[]);
-    let (out, outside) = (world.make_dir("out"), world.make_dir("outside"));
+    let out = world.make_dir("out");
+    let outside = world.make_dir("outside");
     fs::set_permissions(&out, fs::Permissions::from_mode(0o1777)).unwrap();
     fs::write(out.join("letter"), b"edited").unwrap();
     symlink(&outside, out.join("sub")).unwrap();
@@ -151,7 +153,8 @@ fn killed_restore_continues() {
 #[test]
 fn priority_paths_are_restored_first() {
     let world = World::mountable();
-    let (site, mut random) = (Site::new(&world), Random::new(5));
+    let site = Site::new(&world);
+    let mut random = Random::new(5);
     let names = ["a", "b", "urgent/c", "z"];
     names.iter().for_each(|name| site.write(name, &random.bytes(3 << 20)));
     site.create(&["--split", "4MiB"]);
@@ -168,7 +171,8 @@ fn priority_paths_are_restored_first() {
 fn restore_copies_the_files_to_a_chosen_backend() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=2,max=3,prefer=b");
-    let (mount, target) = (volume.mount(), world.text("target"));
+    let mount = volume.mount();
+    let target = world.text("target");
     fs::write(mount.path("file"), "text").unwrap();
     volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
     let restore = |to: &str, id| {

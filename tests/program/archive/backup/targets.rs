@@ -40,7 +40,8 @@ fn public_key_alone_makes_incremental_backups() {
     let world = World::mountable();
     require_programs(&["age"]);
     let mut site = Site::new(&world);
-    let (public, other) = (new_key(&world, "key"), new_key(&world, "other"));
+    let public = new_key(&world, "key");
+    let other = new_key(&world, "other");
     site.write("secret-name", b"secret-content");
     site.write("changing", &Random::new(7).bytes(100_000));
     let first = site.create(&["--encrypt-to", &public, "--compress", "none"]);
@@ -131,7 +132,8 @@ fn backup_of_one_backend_has_only_its_files() {
 fn s3_target_is_pruned_and_safe_from_volume_gc() {
     let world = World::mountable();
     let server = S3Server::start(&world);
-    let (mut site, mut random) = (Site::new(&world), Random::new(8));
+    let mut site = Site::new(&world);
+    let mut random = Random::new(8);
     site.target = server.url("backups", "");
     site.write("constant", &random.bytes(3 << 20));
     site.write("removed", &random.bytes(3 << 20));

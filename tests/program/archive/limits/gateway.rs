@@ -18,22 +18,26 @@ impl Drop for Running {
 
 #[test]
 fn gateway_walks_do_not_expand_repeated_blocks() {
-    let (world, mut dag) = (World::new(), Dag::default());
+    let world = World::new();
+    let mut dag = Dag::default();
     let mut serve = world.command(env!("CARGO_BIN_EXE_cairn"));
     serve.args(["--json", "serve", "--store", "store", "--listen", "127.0.0.1:0"]);
     let mut node = Running(serve.stdout(Stdio::piped()).spawn().unwrap());
     let line = BufReader::new(node.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let said: serde_json::Value = serde_json::from_str(&line).unwrap();
     let url = said["url"].as_str().unwrap().replace("cairn://", "http://");
-    let (runtime, client) = (tokio::runtime::Runtime::new().unwrap(), http_client());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = http_client();
     let ask = |request: reqwest::RequestBuilder| {
         let request = request.timeout(Duration::from_mins(1));
         runtime.block_on(async { request.send().await?.error_for_status()?.bytes().await }).unwrap()
     };
 
-    let (x, nothing) = (dag.raw(b"x"), tower(&mut dag, b"", 16, 12));
+    let x = dag.raw(b"x");
+    let nothing = tower(&mut dag, b"", 16, 12);
     let gap = dag.file(&[(x, 1), (nothing, 0), (x, 1)]);
-    let (huge, hamt) = (tower(&mut dag, b"x", 16, 12), shards(&mut dag, &[], 7));
+    let huge = tower(&mut dag, b"x", 16, 12);
+    let hamt = shards(&mut dag, &[], 7);
     ask(client.post(format!("{url}/v1/blocks")).body(dag.car(&[gap])));
     for path in [
         format!("{gap}?format=car&entity-bytes=0:*"),

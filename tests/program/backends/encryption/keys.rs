@@ -24,7 +24,8 @@ fn write_private(world: &World, name: &str, text: &str) {
 #[test]
 fn passphrase_or_recovery_key_restores_the_volume() {
     let world = World::mountable();
-    let (volume, plain) = (world.folder("volume"), world.backend_url("b"));
+    let volume = world.folder("volume");
+    let plain = world.backend_url("b");
     let url = format!("{plain}&encrypt=1");
     let init = ["init", "--policy", POLICY, "--backend", &url];
     volume.cairn(&init).fails(2, &["CAIRN_PASSPHRASE"]);
@@ -41,7 +42,8 @@ fn passphrase_or_recovery_key_restores_the_volume() {
     assert!(!log.contains("WARN") && !log.contains("AGE-SECRET"), "{log}");
 
     let before = world.run_ok("find", &["b", "-printf", "%p %s %T@\n"]);
-    let (new, recover) = (world.folder("new"), ["recover", "--from", &plain]);
+    let new = world.folder("new");
+    let recover = ["recover", "--from", &plain];
     new.cairn(&recover).fails(2, &["is encrypted", "--identity"]);
     with_passphrase(&new, "wrong", &recover)
         .fails(2, &["passphrase is wrong", "nothing was changed"]);
@@ -164,7 +166,8 @@ fn plaintext_backend_is_converted_in_place() {
 #[test]
 fn backends_of_other_volumes_are_left_alone() {
     let world = World::new();
-    let (plain, url) = (world.backend_url("b"), world.backend_url("b") + "&encrypt=1");
+    let plain = world.backend_url("b");
+    let url = world.backend_url("b") + "&encrypt=1";
     let other = world.folder("other");
     other.cairn(&["init", "--backend", &plain]).ok();
     other.cairn(&["checkpoint", "--now"]).ok();
@@ -206,7 +209,8 @@ fn removed_holder_cannot_return_through_the_backend() {
 #[test]
 fn backups_and_backends_read_passphrases_alike() {
     let world = World::mountable();
-    let (volume, url) = (world.folder("volume"), world.backend_url("b") + "&encrypt=1");
+    let volume = world.folder("volume");
+    let url = world.backend_url("b") + "&encrypt=1";
     write_private(&world, "comment", "# my words\ncafé au lait\n");
     write_private(&world, "composed", "café au lait\n");
     write_private(&world, "decomposed", "\u{feff}cafe\u{301} au lait \r\n");

@@ -16,7 +16,8 @@ use crate::support::{
 };
 
 fn passes_conformance(world: &World, longest_name: usize, url_of: &dyn Fn(&str) -> String) {
-    let (count, bridge) = (AtomicU32::new(0), Bridge::start(2).unwrap());
+    let count = AtomicU32::new(0);
+    let bridge = Bridge::start(2).unwrap();
     let empty = || {
         let name = format!("c{}", count.fetch_add(1, Ordering::Relaxed));
         let volume = world.init_encrypted(&format!("{name}.volume"), &[url_of(&name)], POLICY);
@@ -149,7 +150,8 @@ fn small_read_of_a_cold_file_fetches_about_one_leaf() {
     volume.cairn(&[&["recover", "--from", &url, "--identity", IDENTITY][..], &cache].concat()).ok();
     // A read-only mount verifies nothing in the background.
     let mount = volume.mount_with(&["--read-only"]);
-    let (file, mut data) = (fs::File::open(mount.path("large")).unwrap(), [0; 4096]);
+    let file = fs::File::open(mount.path("large")).unwrap();
+    let mut data = [0; 4096];
     file.read_exact_at(&mut data, (7 << 20) + 500_000).unwrap();
     let traffic = proxy.measure(|| file.read_exact_at(&mut data, (3 << 20) + 500_000).unwrap());
     assert!(data[..] == super::large()[(3 << 20) + 500_000..][..4096]);

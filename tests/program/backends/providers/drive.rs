@@ -28,7 +28,8 @@ struct FakeDrive {
 impl FakeDrive {
     fn start(world: &World) -> Self {
         let rclone = super::rclone::program();
-        let (cert, key) = (world.text("cert.pem"), world.text("key.pem"));
+        let cert = world.text("cert.pem");
+        let key = world.text("key.pem");
         let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=fake \
                        -addext subjectAltName=DNS:*.googleapis.com -out cert.pem -keyout key.pem";
         world.run_ok("openssl", &request.split(' ').collect::<Vec<_>>());
@@ -106,7 +107,8 @@ fn journal_is_paced_while_another_backend_serves_the_syncs() {
     let files = drive.files();
     let segments =
         files.iter().filter(|file| file["name"].as_str().unwrap().matches('.').count() == 2);
-    let (segments, allowed) = (segments.count() as u64, start.elapsed().as_secs() / 5 + 2);
+    let segments = segments.count() as u64;
+    let allowed = start.elapsed().as_secs() / 5 + 2;
     assert!(segments <= allowed, "{segments} segments, {allowed} allowed");
 }
 
@@ -114,7 +116,8 @@ fn journal_is_paced_while_another_backend_serves_the_syncs() {
 fn duplicate_names_are_merged() {
     let world = World::new();
     let drive = FakeDrive::start(&world);
-    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&drive.url("p")));
+    let bridge = Bridge::start(2).unwrap();
+    let backend = created(&drive.url("p"));
     let blocks = [block(1, 100), block(2, 100)];
     wait(&bridge, backend.put_many(&blocks)).unwrap();
     wait(&bridge, backend.delete(&blocks[0].cid)).unwrap();
@@ -139,7 +142,8 @@ fn duplicate_names_are_merged() {
 fn daily_limit_pauses_uploads_but_not_reads() {
     let world = World::new();
     let drive = FakeDrive::start(&world);
-    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&drive.url("p")));
+    let bridge = Bridge::start(2).unwrap();
+    let backend = created(&drive.url("p"));
     let stored = block(1, 100);
     wait(&bridge, backend.put(&stored)).unwrap();
     for (limit, hint) in [("storage", "the remote is full"), ("daily", "750 GB a day")] {

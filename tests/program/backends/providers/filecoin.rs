@@ -43,7 +43,8 @@ impl<'w> FakeProvider<'w> {
 
     /// Returns a URL without a key.
     fn read_url(port: u16, folder: &str) -> String {
-        let (payee, server) = ("ab".repeat(20), format!("127.0.0.1:{port}"));
+        let payee = "ab".repeat(20);
+        let server = format!("127.0.0.1:{port}");
         format!(
             "filecoin+http://{server}/{folder}?wallet={WALLET}&payee=0x{payee}&rpc=http://{server}/rpc/v1"
         )
@@ -107,8 +108,10 @@ fn encrypted_volume_recovers() {
 fn piece_counts_only_once_it_is_confirmed() {
     let world = World::new();
     let provider = FakeProvider::start(&world);
-    let (bridge, url) = (Bridge::start(2).unwrap(), provider.url("p"));
-    let (backend, stored) = (created(&url), block(1, 300_000));
+    let bridge = Bridge::start(2).unwrap();
+    let url = provider.url("p");
+    let backend = created(&url);
+    let stored = block(1, 300_000);
     wait(&bridge, backend.put(&block(0, 1))).unwrap();
     let presence = || wait(&bridge, open(&spec(&url), false).unwrap().presence(&[stored.cid]));
 
@@ -172,9 +175,11 @@ fn concurrent_writes_share_transactions_once_the_provider_knows_the_data_set() {
     let world = World::new();
     let provider = FakeProvider::start(&world);
     provider.fake.set(json!({ "registrationMs": 1500 }));
-    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&provider.url("p")));
+    let bridge = Bridge::start(2).unwrap();
+    let backend = created(&provider.url("p"));
     let transactions = || provider.fake.set(json!({}))["transactions"].as_u64().unwrap();
-    let (names, cid) = ((0..16).map(|n| format!("n{n}")).collect::<Vec<_>>(), block(1, 1).cid);
+    let names = (0..16).map(|n| format!("n{n}")).collect::<Vec<_>>();
+    let cid = block(1, 1).cid;
     let before = transactions();
     wait(&bridge, try_join_all(names.iter().map(|name| backend.put_name(name, &cid)))).unwrap();
     assert_eq!(wait(&bridge, backend.names("")).unwrap().len(), 16);

@@ -20,7 +20,8 @@ struct Minio<'w> {
 
 /// Returns the text of each element called `name`.
 pub(super) fn elements<'x>(xml: &'x str, name: &str) -> Vec<&'x str> {
-    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+    let open = format!("<{name}>");
+    let close = format!("</{name}>");
     xml.split(&open).skip(1).filter_map(|rest| Some(rest.split_once(&close)?.0)).collect()
 }
 
@@ -58,7 +59,8 @@ impl<'w> Minio<'w> {
     fn wipe(&self) {
         let listing = self.request("GET", "locked?versions=", &[]);
         for version in elements(&listing, "Version") {
-            let (key, id) = (elements(version, "Key")[0], elements(version, "VersionId")[0]);
+            let key = elements(version, "Key")[0];
+            let id = elements(version, "VersionId")[0];
             let response = self.request("DELETE", &format!("locked/{key}?versionId={id}"), &[]);
             let is_unlocked = key.starts_with("p/tmp/") && !key.starts_with("p/tmp/lock-test-");
             assert_eq!(response.starts_with("HTTP/1.1 204"), is_unlocked, "{key}");
@@ -249,7 +251,8 @@ fn versioned_bucket_is_reported() {
             .count()
     };
     let before = probes();
-    let (bridge, backend) = (Bridge::start(1).unwrap(), created(&minio.url("locked", "")));
+    let bridge = Bridge::start(1).unwrap();
+    let backend = created(&minio.url("locked", ""));
     for _ in 0..3 {
         wait(&bridge, backend.probe()).unwrap();
     }

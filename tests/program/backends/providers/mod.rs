@@ -104,7 +104,8 @@ impl Fake {
 
     /// Changes the fake's settings, and returns its state.
     fn set(&self, changes: Value) -> Value {
-        let (url, body) = (format!("http://127.0.0.1:{}/fake", self.port()), changes.to_string());
+        let url = format!("http://127.0.0.1:{}/fake", self.port());
+        let body = changes.to_string();
         let output =
             Command::new("curl").args(["-sSf", "--noproxy", "*", "-d", &body, &url]).output();
         serde_json::from_slice(&output.unwrap().stdout).unwrap()

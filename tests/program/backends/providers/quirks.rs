@@ -144,7 +144,8 @@ fn ceph_passes_conformance_and_still_rejects_a_stale_writer() {
     let url = |prefix: &str| server.url_by(proxy.fake.port(), prefix, "");
     assert_conformance(|prefix| created(&url(prefix)));
     // Two writers delete at once. Without a working condition, one deletion would be lost.
-    let (bridge, writers) = (Bridge::start(2).unwrap(), [created(&url("p")), created(&url("p"))]);
+    let bridge = Bridge::start(2).unwrap();
+    let writers = [created(&url("p")), created(&url("p"))];
     let blocks: Vec<_> = (0..10).map(|seed| block(seed, 100)).collect();
     let cids: Vec<_> = blocks.iter().map(|block| block.cid).collect();
     wait(&bridge, writers[0].put_many(&blocks)).unwrap();
@@ -283,7 +284,8 @@ fn request_limit_counts_http_requests() {
     let proxy = Proxy::counting(server.port());
     let url = server.url_by(proxy.port(), "p", "&requests=20&packs=0");
     let backend = wrap::standard(created(&url), Duration::from_secs(30), &spec(&url).settings());
-    let (bridge, start) = (Bridge::start(2).unwrap(), Instant::now());
+    let bridge = Bridge::start(2).unwrap();
+    let start = Instant::now();
     let cids: Vec<_> = (0..40).map(|seed| block(seed, 10).cid).collect();
     let traffic = proxy.measure(|| drop(wait(&bridge, backend.presence(&cids)).unwrap()));
     // Load can only make the requests slower.

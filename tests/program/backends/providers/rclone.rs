@@ -29,7 +29,8 @@ pub(super) struct Remote {
 
 impl Remote {
     fn new(world: &World, section: &str, root: &str) -> Self {
-        let (program, config) = (program(), world.text("rclone.conf"));
+        let program = program();
+        let config = world.text("rclone.conf");
         write_private(Path::new(&config), &format!("[far]\n{section}\n"), 0o600);
         let settings = format!("config={config}&program={}", program.display());
         Self { settings, root: root.to_owned() }
@@ -130,8 +131,10 @@ fn failing_remote_is_not_reported_as_empty() {
     let world = World::new();
     let mut server = DavServer::start(&world, DavKind::Rclone);
     let remote = Remote::webdav(&world, server.port());
-    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&remote.url("p", "&durable=1")));
-    let (stored, absent) = (block(1, 1000), block(2, 1000));
+    let bridge = Bridge::start(2).unwrap();
+    let backend = created(&remote.url("p", "&durable=1"));
+    let stored = block(1, 1000);
+    let absent = block(2, 1000);
     wait(&bridge, backend.put(&stored)).unwrap();
     server.kill();
     for error in [
@@ -152,7 +155,8 @@ fn failing_remote_is_not_reported_as_empty() {
 fn rclone_is_private_and_is_restarted() {
     let world = World::new();
     let remote = Remote::local(&world);
-    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&remote.url("p", "&durable=1")));
+    let bridge = Bridge::start(2).unwrap();
+    let backend = created(&remote.url("p", "&durable=1"));
     let (pid, line) = servers(&world).pop().unwrap();
     let socket = line.split(' ').find_map(|word| word.strip_prefix("unix://")).unwrap();
     let dir = Path::new(socket).parent().unwrap();
@@ -195,7 +199,8 @@ fn copied_directory_backend_is_readable() {
     let mount = world.volume(&["far/b"], POLICY).mount();
     write_files(&mount.at, 0..8);
     mount.umount().ok();
-    let (bridge, directory) = (Bridge::start(2).unwrap(), created(&world.backend_url("far/b")));
+    let bridge = Bridge::start(2).unwrap();
+    let directory = created(&world.backend_url("far/b"));
     let backend = open(&spec(&remote.url("b", "")), false).unwrap();
     let blocks = wait(&bridge, directory.list(None, 1000)).unwrap().blocks;
     assert!(!blocks.is_empty());

@@ -41,7 +41,8 @@ impl<'w> Service<'w> {
     /// Runs the self-test, a crash, a recovery, GC, a backup and a restore. Returns the warnings of
     /// the self-test.
     fn assert_whole_life(&self) -> String {
-        let (world, url) = (self.world, self.url("volume"));
+        let world = self.world;
+        let url = self.url("volume");
         let tested = world.cairn(&["backend", "test", "--make", &url]).ok();
         assert!(["full pack", "batch delete"].iter().all(|step| tested.stdout.contains(step)));
         assert!(
@@ -50,7 +51,8 @@ impl<'w> Service<'w> {
         );
 
         let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
-        let (mount, large) = (volume.mount(), Random::new(1).bytes(33 << 20));
+        let mount = volume.mount();
+        let large = Random::new(1).bytes(33 << 20);
         fs::write(mount.path("large"), &large).unwrap();
         fs::write(mount.path("garbage"), Random::new(2).bytes(9 << 20)).unwrap();
         write_files(&mount.at, 0..10);
@@ -104,7 +106,8 @@ impl<'w> Service<'w> {
 
     /// Flips a bit of one journal record on its way, and loses the machine before a checkpoint.
     fn assert_damage_in_transit_loses_nothing(&self) {
-        let (world, url) = (self.world, self.url("damage"));
+        let world = self.world;
+        let url = self.url("damage");
         let port = url.split("127.0.0.1:").nth(1).unwrap().split('&').next().unwrap();
         fs::write(world.path("quirks"), "").unwrap();
         let proxy = Fake::start(python(world).arg(fake("quirks.py")).args([port, &world.text("")]));

@@ -72,7 +72,10 @@ impl<'w> ClusterPeer<'w> {
             cannot_run("IPFS Cluster runs only in the network namespace of scripts/test");
         }
         let kubo = KuboDaemon::start_as(world, &format!("{name}-kubo"), true);
-        let (port, proxy, service, swarm) = (free_port(), free_port(), free_port(), free_port());
+        let port = free_port();
+        let proxy = free_port();
+        let service = free_port();
+        let swarm = free_port();
         let name = name.to_owned();
         let mut peer = Self {
             world,
@@ -158,7 +161,8 @@ impl<'w> ClusterPeer<'w> {
     pub fn up(&mut self) {
         assert!(self.daemon.is_none(), "the daemon is already running");
         self.daemon = Some(self.spawn());
-        let (port, credentials) = (self.port, self.credentials.clone());
+        let port = self.port;
+        let credentials = self.credentials.clone();
         wait_until("the cluster's peer is up", || {
             if self.daemon.as_mut().is_some_and(|daemon| daemon.try_wait().unwrap().is_some()) {
                 // v1.1.6 crashes with a nil pointer if a request arrives before it is ready.
@@ -190,7 +194,8 @@ impl<'w> ClusterPeer<'w> {
     /// Returns a backend URL with the extra settings `more`. Blocks are read through this peer's
     /// proxy.
     pub fn url(&self, folder: &str, more: &str) -> String {
-        let (port, proxy) = (self.port, self.proxy);
+        let port = self.port;
+        let proxy = self.proxy;
         format!("ipfs-cluster://127.0.0.1:{port}/{folder}?kubo=ipfs://127.0.0.1:{proxy}{more}")
     }
 

@@ -42,7 +42,8 @@ impl<'w> KuboDaemon<'w> {
     }
 
     fn start_program(world: &'w World, program: String, name: &str, online: bool) -> Self {
-        let (port, gateway) = (free_port(), free_port());
+        let port = free_port();
+        let gateway = free_port();
         let repo = world.path(name);
         let mut kubo = Self { world, repo, port, gateway, online, program, daemon: None };
         kubo.init();

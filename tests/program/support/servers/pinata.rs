@@ -375,7 +375,8 @@ fn parse_form(kind: &str, body: &Bytes) -> (HashMap<String, String>, Bytes) {
     let find = |from: usize, what: &[u8]| {
         body[from..].windows(what.len()).position(|part| part == what).map(|at| from + at)
     };
-    let (mut fields, mut file) = (HashMap::new(), Bytes::new());
+    let mut fields = HashMap::new();
+    let mut file = Bytes::new();
     let mut at = 0;
     loop {
         let start = at + boundary.len() + 2;
@@ -399,7 +400,8 @@ async fn answer(State(account): State<Arc<Account>>, request: Request) -> Respon
     let Ok(body) = to_bytes(body, BODY_MAX).await else {
         return refuse(StatusCode::BAD_REQUEST, "cut off");
     };
-    let (path, headers) = (parts.uri.path(), &parts.headers);
+    let path = parts.uri.path();
+    let headers = &parts.headers;
     let query = parts.uri.query().unwrap_or_default();
     if path.starts_with("/ipfs/") {
         return account.gateway(path, headers, query).await;
@@ -429,7 +431,8 @@ async fn answer(State(account): State<Arc<Account>>, request: Request) -> Respon
             let Some(partial) = partials.get(rest.trim_start_matches('/')) else {
                 return bare(StatusCode::NOT_FOUND, &[]);
             };
-            let (offset, len) = (partial.bytes.len().to_string(), partial.len.to_string());
+            let offset = partial.bytes.len().to_string();
+            let len = partial.len.to_string();
             bare(StatusCode::OK, &[("upload-offset", offset), ("upload-length", len)])
         }
         (Method::PATCH, rest) => account.piece(rest.trim_start_matches('/'), headers, body).await,

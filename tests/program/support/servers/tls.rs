@@ -18,7 +18,9 @@ impl TlsFront {
     pub fn start(world: &World, server: u16, cert: &Path, key: &Path) -> Self {
         let port = free_port();
         let conf = world.path(&format!("stunnel-{port}.conf"));
-        let (cert, key, log) = (cert.display(), key.display(), conf.with_extension("log"));
+        let cert = cert.display();
+        let key = key.display();
+        let log = conf.with_extension("log");
         let text = format!(
             "foreground = yes\npid =\nsyslog = no\noutput = {}\n[front]\ncert = {cert}\n\
              key = {key}\naccept = 127.0.0.1:{port}\nconnect = 127.0.0.1:{server}\n",

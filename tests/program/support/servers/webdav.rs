@@ -69,7 +69,8 @@ impl<'w> DavServer<'w> {
     /// Starts the process and waits until it accepts connections.
     pub fn up(&mut self) {
         assert!(self.child.is_none(), "the server is already running");
-        let (at, dir) = (format!("127.0.0.1:{}", self.port), self.dir());
+        let at = format!("127.0.0.1:{}", self.port);
+        let dir = self.dir();
         let mut command = match self.kind {
             DavKind::Rclone => {
                 let mut command = self.world.command("rclone");
@@ -101,7 +102,8 @@ impl<'w> DavServer<'w> {
     /// Writes Apache's configuration and returns its path. When started as root, Apache switches to
     /// `nobody`, which needs access to the data directory.
     fn apache(&self) -> PathBuf {
-        let (home, dir) = (self.world.path(""), self.dir());
+        let home = self.world.path("");
+        let dir = self.dir();
         if rustix::process::geteuid().is_root() {
             fs::set_permissions(&home, fs::Permissions::from_mode(0o711)).unwrap();
             std::os::unix::fs::chown(&dir, Some(65534), Some(65534)).unwrap();

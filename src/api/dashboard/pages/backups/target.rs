@@ -143,8 +143,10 @@ fn row(view: &View, target: &TargetName, backup: &ListedBackup) -> Markup {
 }
 
 async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields) -> Page {
-    let (path, after) = (query.path("in"), query.path("after"));
-    let (at, is_first) = (Some(id.to_owned()), after.is_empty());
+    let path = query.path("in");
+    let after = query.path("after");
+    let at = Some(id.to_owned());
+    let is_first = after.is_empty();
     let request =
         BrowseBackup { target: target.clone(), at, path: path.clone(), after, limit: PAGE };
     let directory = view.call(request).await?;

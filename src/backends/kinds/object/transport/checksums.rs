@@ -160,7 +160,8 @@ mod tests {
 
     #[test]
     fn every_upload_must_be_confirmed_and_a_mismatch_fails() {
-        let (other, wrong_md5) = (("date", "x"), (CONTENT_MD5, "wrong"));
+        let other = ("date", "x");
+        let wrong_md5 = (CONTENT_MD5, "wrong");
         assert_eq!([verdict(CRC, &[CRC]), verdict(AZURE, &[MD5])], [(true, 0); 2]);
         assert_eq!([verdict(CRC, &[]), verdict(CRC, &[other])], [(false, 0); 2]);
         assert_eq!(verdict(CRC, &[(CRC32C, "AAAAAA=="), CRC]), (false, 1));
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn md5_is_added_until_a_crc_is_echoed() {
-        let (checksums, mut request) = (Checksums::default(), put("/key", CRC));
+        let checksums = Checksums::default();
+        let mut request = put("/key", CRC);
         assert!(checksums.add_to(&mut request, b"abc") && request.headers[MD5.0] == MD5.1);
         let echo = Response::builder().header(CRC.0, CRC.1).body(Bytes::new()).unwrap();
         checksums.observe(&request, b"abc", &echo).unwrap();

@@ -117,7 +117,8 @@ impl ObjectLock {
         let fail = |error| explain(&self.location, "test Object Lock in", error);
         let until = at(now_s()) + CLOCK_SKEW + Duration::from_mins(4);
         let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
-            let (is_rejected, mut error) = (status_of(&error) == Some(400), fail(error));
+            let is_rejected = status_of(&error) == Some(400);
+            let mut error = fail(error);
             if is_rejected && !error.message.contains(NEEDS_LOCK) {
                 error.message = format!("{error}; {NEEDS_LOCK}");
             }
@@ -147,7 +148,8 @@ impl ObjectLock {
         version: Option<String>,
         until: SystemTime,
     ) -> opendal::Result<Option<&'static str>> {
-        let (transport, later) = (&self.transport, until + Duration::from_mins(1));
+        let transport = &self.transport;
+        let later = until + Duration::from_mins(1);
         let (Some(version), true) = (version, transport.retention(key).await? >= Some(until))
         else {
             return Ok(Some("ignores the lock of an upload"));
@@ -185,7 +187,8 @@ impl ObjectLock {
 
     async fn renew_after(&self, last: Option<Renewed>) -> Result<Renewed> {
         self.test().await?;
-        let (now, period) = (now_s(), self.transport.lock.period.as_secs());
+        let now = now_s();
+        let period = self.transport.lock.period.as_secs();
         let mut this = Renewed {
             started: now,
             period,
@@ -218,7 +221,8 @@ impl ObjectLock {
         });
         let count = &AtomicU64::new(0);
         let renew = |entry: Entry| async move {
-            let (key, written) = (entry.path(), entry.metadata().last_modified());
+            let key = entry.path();
+            let written = entry.metadata().last_modified();
             if key.starts_with(SCRATCH) || key.ends_with('/') {
                 return Ok(());
             }

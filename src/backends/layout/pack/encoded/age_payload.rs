@@ -188,8 +188,8 @@ impl NewFile {
         let payload = &mut out[start..];
         // From the end, because each chunk moves up by the tags before it.
         for number in (0..chunks).rev() {
-            let (from, to) =
-                (number * PLAIN..len.min((number + 1) * PLAIN), number * (PLAIN + TAG_BYTES));
+            let from = number * PLAIN..len.min((number + 1) * PLAIN);
+            let to = number * (PLAIN + TAG_BYTES);
             payload.copy_within(from.clone(), to);
             let (chunk, rest) = payload[to..].split_at_mut(from.len());
             let tag = self.cipher.seal(number as u64, number + 1 == chunks, chunk)?;
@@ -282,16 +282,18 @@ mod tests {
     fn payloads_agree_with_the_age_crate() {
         let identity = age::pq::Identity::generate();
         let recipient = identity.to_public();
-        let (ours, identities): (Recipient, [Identity; 1]) =
-            (Arc::new(recipient.clone()), [Arc::new(identity.clone())]);
+        let ours: Recipient = Arc::new(recipient.clone());
+        let identities: [Identity; 1] = [Arc::new(identity.clone())];
         for len in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
-            let (mut plain, mut file) = (vec![0; len as usize], Vec::new());
+            let mut plain = vec![0; len as usize];
+            let mut file = Vec::new();
             fastrand::fill(&mut plain);
             let fill = |out: &mut Vec<u8>| io::Write::write_all(out, &plain);
             NewFile::new(&ours).unwrap().write(&mut file, fill).unwrap();
             assert!(age::decrypt(&identity, &file).unwrap() == plain, "{len}");
 
-            let (file, range) = (age::encrypt(&recipient, &plain).unwrap(), len / 2..len);
+            let file = age::encrypt(&recipient, &plain).unwrap();
+            let range = len / 2..len;
             let payload = Payload::open(&file, file.len() as u64, &identities).unwrap();
             let stored = payload.stored_range(&range);
             let part = payload.decrypt(&range, &file[stored.start as usize..stored.end as usize]);

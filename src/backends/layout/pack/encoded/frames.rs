@@ -252,7 +252,9 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
     let len = start.try_get_u32_le().map_err(|_| invalid())? as usize;
     let rows = start.get(..len).and_then(|table| table.strip_prefix(TABLE_TITLE));
     let rows = rows.filter(|rows| !rows.is_empty() && rows.len() % ROW_BYTES == 0);
-    let (mut stream, mut content, mut all_blocks) = ((SKIPPABLE_HEADER + len) as u64, 0, 0);
+    let mut stream = (SKIPPABLE_HEADER + len) as u64;
+    let mut content = 0;
+    let mut all_blocks = 0;
     let mut frames = Vec::new();
     for mut row in rows.ok_or_else(invalid)?.chunks(ROW_BYTES) {
         let [stored, plain, blocks] = std::array::from_fn(|_| u64::from(row.get_u32_le()));

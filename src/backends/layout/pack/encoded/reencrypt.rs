@@ -34,7 +34,8 @@ impl PackBackend {
         if self.inner.compact().await? {
             return Ok(true);
         }
-        let ((key, _), is_outdated) = (encryption.recipient(), self.encoding.outdated());
+        let (key, _) = encryption.recipient();
+        let is_outdated = self.encoding.outdated();
         self.ready().await?;
         let unpacked = match encryption.unencrypted_blocks() {
             Some(plain) => self.pack_unencrypted(plain).await?,
@@ -63,7 +64,9 @@ impl PackBackend {
 
     /// Moves blocks that are stored as separate objects into packs.
     async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<Unpacked> {
-        let (start, mut from, mut left) = (Instant::now(), None::<String>, Unpacked::None);
+        let start = Instant::now();
+        let mut from = None::<String>;
+        let mut left = Unpacked::None;
         loop {
             let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
             let mut bytes = 0;
@@ -93,7 +96,8 @@ impl PackBackend {
     async fn move_to_pack(&self, plain: &dyn Backend, batch: &[(Cid, u64)]) -> Result<usize> {
         let read = |cid: Cid| async move { (cid, plain.get(&cid, None).await) };
         let reads: Vec<_> = batch.iter().map(|(cid, _)| read(*cid)).collect();
-        let (mut reads, mut blocks) = (stream::iter(reads).buffered(CONCURRENT_READS), Vec::new());
+        let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
+        let mut blocks = Vec::new();
         while let Some((cid, data)) = reads.next().await {
             match data.map(|data| Block { cid, data }) {
                 Ok(block) if self.is_small(&block) && block.is_intact() => blocks.push(block),

@@ -534,7 +534,8 @@ mod tests {
             assert_eq!(at(20_001), None, "its pack is removed");
             assert_eq!(at(149_999).as_deref(), Some("029.car"));
             assert_eq!(at(150_000), None);
-            let (mut seen, mut after) = (BTreeSet::new(), None);
+            let mut seen = BTreeSet::new();
+            let mut after = None;
             loop {
                 let page = index.page(after.as_ref(), 997).unwrap();
                 let Some((last, _)) = page.last() else { break };

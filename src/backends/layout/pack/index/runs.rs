@@ -135,8 +135,10 @@ impl Run {
         let parent = path.parent().unwrap_or(Path::new("."));
         let temporary = tempfile::NamedTempFile::new_in(parent)?;
         let mut out = BufWriter::with_capacity(1 << 20, temporary.as_file());
-        let (mut fence, mut count, mut page, mut in_page) =
-            (Vec::new(), 0u64, Vec::with_capacity(PAGE), 0u16);
+        let mut fence = Vec::new();
+        let mut count = 0u64;
+        let mut page = Vec::with_capacity(PAGE);
+        let mut in_page = 0u16;
         let mut last = None;
         let mut newest_pack = 0;
         let mut end_page = |page: &mut Vec<u8>, in_page: &mut u16| -> std::io::Result<()> {

@@ -72,7 +72,8 @@ impl Fixture {
         let objects = Arc::clone(&self.objects);
         let fixture = Arc::clone(&self.inner);
         let (requests, puts, reads, is_listing_stale) = Default::default();
-        let (cut, ends) = (Mutex::new(None), Mutex::default());
+        let cut = Mutex::new(None);
+        let ends = Mutex::default();
         let pack_store = Arc::new(MemoryStore {
             objects,
             requests,
@@ -121,7 +122,8 @@ async fn pack_backend_passes_conformance() {
 
 #[tokio::test]
 async fn pack_that_a_listing_omits_stays_readable() {
-    let ((store, backend), block) = (Fixture::new().open(), block(1, 100));
+    let (store, backend) = Fixture::new().open();
+    let block = block(1, 100);
     backend.put(&block).await.unwrap();
     store.is_listing_stale.store(true, Ordering::SeqCst);
     backend.list(None, 10).await.unwrap();
@@ -153,7 +155,8 @@ async fn compaction_ends_while_small_packs_keep_arriving() {
 #[tokio::test(start_paused = true)]
 async fn adjacent_leaves_share_requests() {
     const LEAF: u64 = 1 << 20;
-    let ((store, _), pack) = (Fixture::new().open(), block(1, 12 << 20).data);
+    let (store, _) = Fixture::new().open();
+    let pack = block(1, 12 << 20).data;
     store.put("pack", pack.clone()).await.unwrap();
     let coalescer = ReadCoalescer::default();
     let ranges = [3, 0, 1, 2, 4, 5, 8, 11].map(|n| n * (LEAF + 40)..n * (LEAF + 40) + LEAF);
@@ -400,7 +403,8 @@ async fn agrees(form: PackFormat) {
         for (n, writer) in writers.iter().enumerate() {
             let of: Vec<u64> = (0..8).map(|_| random.u64(0..60) * 2 + n as u64).collect();
             let blocks: Vec<Block> = of.iter().map(|n| block(*n, 300)).collect();
-            let (writer, what) = (Arc::clone(writer), random.u8(0..5));
+            let writer = Arc::clone(writer);
+            let what = random.u8(0..5);
             if what < 4 {
                 model.extend(of.iter().map(|n| (*n, what < 2)));
             }
@@ -426,7 +430,8 @@ async fn agrees(form: PackFormat) {
 async fn missing_or_damaged_pack_is_not_trusted() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
-    let (one, two) = (block(1, 100), block(2, 100));
+    let one = block(1, 100);
+    let two = block(2, 100);
     backend.put(&one).await.unwrap();
     backend.put(&two).await.unwrap();
     let names = [one.cid, two.cid].map(|id| backend.index.find(&id).unwrap().unwrap().pack);
@@ -460,7 +465,8 @@ async fn missing_or_damaged_pack_is_not_trusted() {
 async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
-    let (one, two) = (block(1, 100), block(2, 100));
+    let one = block(1, 100);
+    let two = block(2, 100);
     backend.put_many(&[one.clone(), two.clone()]).await.unwrap();
     backend.delete(&one.cid).await.unwrap();
     let head = fixture.objects.lock().head.clone();
@@ -510,7 +516,8 @@ async fn pack_with_few_but_large_dead_blocks_is_compacted() {
 #[tokio::test]
 async fn block_deleted_elsewhere_is_absent_until_put() {
     let fixture = Fixture::new();
-    let ((_, one), (pack_store, two)) = (fixture.open(), fixture.open());
+    let (_, one) = fixture.open();
+    let (pack_store, two) = fixture.open();
     let blocks: Vec<Block> = (0..5).map(|n| block(n, 100)).collect();
     one.put_many(&blocks).await.unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();

@@ -25,7 +25,8 @@ fn assert_same(reader: &dyn Reader, model: &Model, random: &mut fastrand::Rng) {
     ends.sort();
     let [start, end] = if random.bool() { ends } else { [vec![table], vec![table + 1]] };
     assert_eq!(reader.get(&start).unwrap().as_ref(), model.get(&start));
-    let (most, mut found) = (random.choice([1, 5, usize::MAX]).unwrap(), Vec::new());
+    let most = random.choice([1, 5, usize::MAX]).unwrap();
+    let mut found = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
         found.push((key.to_vec(), value.to_vec()));
         if found.len() == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -40,7 +41,8 @@ fn snapshots_are_stable_across_flushes_and_reopens() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let random = &mut fastrand::Rng::with_seed(seed);
-    let (dir, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new();
     for session in 0..crate::runtime::test_size(3, 6) {
         let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
         let mut moments = Vec::new();

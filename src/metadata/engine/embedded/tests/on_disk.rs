@@ -127,7 +127,8 @@ fn failed_flush_blocks_commits_and_keeps_wal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
-    let (tables, moved) = (engine.tree.rows.path().join("tables"), dir.path().join("away"));
+    let tables = engine.tree.rows.path().join("tables");
+    let moved = dir.path().join("away");
     fs::rename(&tables, &moved).unwrap();
     for refused in [engine.tree.flush_all(), engine.persist(), put(&engine, b"x").map(drop)] {
         assert!(refused.unwrap_err().to_string().contains("cannot write a table"));
@@ -148,7 +149,8 @@ fn failed_wal_append_is_invisible_and_hides_nothing() {
     assert_eq!(engine.get(b"x").unwrap(), None);
     // A filling disk accepts only the start of a record. Simulate one that is longer than the next
     // record.
-    let (end, first) = (engine.tree.log.newest().end, fs::read(&logs(live.path())[0]).unwrap());
+    let end = engine.tree.log.newest().end;
+    let first = fs::read(&logs(live.path())[0]).unwrap();
     file.write_all_at(&first[..first.len() / 2], end).unwrap();
     engine.tree.log.swap(file);
     assert_eq!(put(&engine, b"y").unwrap(), Commit::Done);

@@ -18,11 +18,14 @@ use crate::metadata::error::MetadataError;
 /// # Panics
 /// Panics if an intact commit is lost, or if a second replay differs from the first.
 pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
-    let (mut start, mut file) = (0, Vec::new());
-    let (mut intact, mut is_damaged) = (Vec::new(), false);
+    let mut start = 0;
+    let mut file = Vec::new();
+    let mut intact = Vec::new();
+    let mut is_damaged = false;
     while let [kind, len, rest @ ..] = input {
         let len = if kind % 4 == 3 { rest.len() } else { rest.len().min(usize::from(*len)) };
-        let (bytes, position) = (&rest[..len], start + file.len() as u64);
+        let bytes = &rest[..len];
+        let position = start + file.len() as u64;
         input = &rest[len..];
         match kind % 4 {
             0 => {

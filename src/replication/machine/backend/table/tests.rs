@@ -7,7 +7,8 @@ use crate::backends::ErrorKind;
 fn monthly_usage_survives_restart_until_month_end() {
     let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
     // 2026-11-16 and 2026-12-01.
-    let (middle, next) = (at(1_794_787_200), at(1_796_083_200));
+    let middle = at(1_794_787_200);
+    let next = at(1_796_083_200);
     let a: BackendId = "a".parse().unwrap();
     let fleet = || {
         let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
@@ -48,7 +49,8 @@ fn backend_offline_at_start_keeps_its_domain() {
         read_only: false,
     };
     let now = Timestamp::default();
-    let (a, b): (BackendId, BackendId) = ("a".parse().unwrap(), "b".parse().unwrap());
+    let a: BackendId = "a".parse().unwrap();
+    let b: BackendId = "b".parse().unwrap();
     let fleet = |records: BTreeMap<BackendId, BackendRecord>| {
         let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
         for id in [&a, &b] {
@@ -125,7 +127,8 @@ fn locations_track_the_backend_table() {
                 fleet.set_held(&BTreeMap::from([(id.clone(), held)]));
             }
         }
-        let (places, seen) = (fleet.places(), fleet.seen());
+        let places = fleet.places();
+        let seen = fleet.seen();
         assert_eq!((&places.all, places.thrifty), (&seen.all, seen.thrifty), "step {step}");
     }
 }

@@ -25,7 +25,8 @@ impl PlanBuilder<'_> {
     /// target. Such a copy does not survive the disk, but it survives the loss of the volume
     /// folder.
     pub(super) fn fill_beside_local(&mut self) {
-        let (policy, places) = (self.content.policy, self.moment.places);
+        let policy = self.content.policy;
+        let places = self.moment.places;
         let Some(local) = places.local_replica() else { return };
         let domain = places.domain(local, policy.distinct);
         for (number, place) in places.all.iter().enumerate() {

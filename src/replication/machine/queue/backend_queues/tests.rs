@@ -123,8 +123,9 @@ fn held_queue_accepts_no_tasks() {
 
 #[test]
 fn tasks_of_removed_backend_are_replanned() {
-    let (mut lanes, here, gone) =
-        (Lanes::default(), BackendId::local(), "gone".parse::<BackendId>().unwrap());
+    let mut lanes = Lanes::default();
+    let here = BackendId::local();
+    let gone = "gone".parse::<BackendId>().unwrap();
     let settings = PlaceSettings { bandwidth: Some(1), ..PlaceSettings::default() };
     lanes.limit(&gone, &settings, NOW);
     lanes.assign(risk(1), &[(gone.clone(), task(1, 1)), (here.clone(), task(1, 1))]);
