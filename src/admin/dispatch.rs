@@ -77,7 +77,7 @@ pub(crate) fn writes(message: &Message) -> bool {
 pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value> {
     let found = operations().find(|operation| operation.name == message.name());
     // A request sees the pins and replicas of the files that were closed before it.
-    context.volume.vfs.write.sealer.seal_closed_files();
+    context.volume.vfs.seal_closed_files();
     (found.ok_or_else(|| message.unknown())?.run)(message, context)
 }
 

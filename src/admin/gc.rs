@@ -60,7 +60,7 @@ pub(crate) fn gc(
     }
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
     // A begun point is completed first, so that `--no-grace` removes it too.
-    volume.vfs.restore_points.finish().map_err(failed)?;
+    volume.vfs.finish_restore_point().map_err(failed)?;
     let keeper = RestorePointKeeper::new(volume);
     if request.abandon_whole {
         abandon_whole_points(volume, &ids)?;
@@ -177,7 +177,7 @@ fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<Coll
     let mut total: Option<CollectReport> = None;
     for _ in 0..ATTEMPTS {
         let point_before = newest_point();
-        volume.vfs.restore_points.finish().map_err(failed)?;
+        volume.vfs.finish_restore_point().map_err(failed)?;
         if let Some(pass) = collector.collect()? {
             total = Some(total.unwrap_or_default().followed_by(pass));
             if !pass.more {
@@ -185,7 +185,7 @@ fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<Coll
             }
         }
 
-        volume.vfs.restore_points.finish().map_err(failed)?;
+        volume.vfs.finish_restore_point().map_err(failed)?;
         if newest_point() == point_before {
             break;
         }

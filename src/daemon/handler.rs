@@ -44,7 +44,7 @@ impl DaemonState {
     /// Fails on a follower that has nobody to forward `what` to.
     fn forwarder(&self, what: &str) -> Result<Option<&Arc<Node>>> {
         let volume = self.volume()?;
-        let is_passive = volume.follower.is_some() || volume.vfs.base.access.is_frozen();
+        let is_passive = volume.follower.is_some() || volume.vfs.is_frozen();
         match self.node() {
             Some(node) if is_passive || node.leading_epoch().is_none() => Ok(Some(node)),
             None if is_passive => {

@@ -36,7 +36,7 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
     Hooks::start(volume).map_err(no_thread)?;
     // Read-only mounts need eviction too, because reads fill the cache.
     eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
-    let is_writer = !volume.vfs.is_read_only() && !volume.vfs.base.access.is_frozen();
+    let is_writer = !volume.vfs.is_read_only() && !volume.vfs.is_frozen();
     if is_writer {
         Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
         MigrationWorker::new(volume).start().map_err(no_thread)?;

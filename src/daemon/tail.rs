@@ -37,7 +37,7 @@ impl Idleness {
     /// Waits until the update after the one of `started` is due. Returns true if the daemon stops.
     fn wait(&mut self, state: &DaemonState, started: Instant, shortest: Duration) -> bool {
         loop {
-            if state.volume().is_ok_and(|volume| volume.vfs.base.following.take_use()) {
+            if state.volume().is_ok_and(|volume| volume.vfs.take_follower_use()) {
                 self.since = Instant::now();
             }
 

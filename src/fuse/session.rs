@@ -209,7 +209,7 @@ pub fn mount(
     options: &MountOptions,
 ) -> Result<Session, MountError> {
     mount_active(
-        &ActiveVfs::new(Arc::clone(vfs), vfs.base.following.is_following()),
+        &ActiveVfs::new(Arc::clone(vfs), vfs.is_following()),
         None,
         mountpoint,
         options,

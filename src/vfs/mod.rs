@@ -31,6 +31,7 @@ mod ops;
 mod options;
 mod read;
 mod released;
+mod services;
 mod shared;
 mod write;
 

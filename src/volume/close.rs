@@ -43,7 +43,7 @@ impl Volume {
             {
                 return Ok(());
             }
-            self.vfs.restore_points.ensure_current().map_err(failed)?;
+            self.vfs.ensure_current_restore_point().map_err(failed)?;
             self.whole_points.advance_now().map_err(failed)
         };
         if let Err(error) = advance() {
@@ -85,7 +85,7 @@ impl Volume {
 
     /// Stops the background threads and closes the files without committing.
     pub(crate) fn stop(self) {
-        self.vfs.write.interval.stop();
+        self.vfs.stop_commit_timer();
         self.vfs.journal().stop();
         self.shutdown.trigger();
         self.reads_shutdown.trigger();

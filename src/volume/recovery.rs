@@ -211,7 +211,7 @@ pub(crate) fn complete_folder(
         tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
         volume.namespace.journal.note_covered(&Version::of(manifest)).map_err(failed)?;
         volume.namespace.engine().persist().map_err(failed)?;
-        volume.vfs.write.committer.stop();
+        volume.vfs.stop_committer();
         volume.stop();
         return Ok(conflicts);
     }

@@ -110,13 +110,13 @@ impl Volume {
             found => found.map_err(fs_error)?,
         };
         if row.kind != FileKind::Directory {
-            return self.vfs.directories.remove_unannounced(parent, name).map_err(fs_error);
+            return self.vfs.remove_unannounced(parent, name).map_err(fs_error);
         }
         let mut stack = vec![(parent, name.clone(), top)];
         while let Some((above, name, ino)) = stack.pop() {
             let page = self.namespace.read_directory(ino, 0, 1024).map_err(failed)?;
             if page.entries.is_empty() {
-                self.vfs.directories.remove_unannounced(above, &name).map_err(fs_error)?;
+                self.vfs.remove_unannounced(above, &name).map_err(fs_error)?;
                 continue;
             }
             stack.push((above, name, ino));
@@ -124,7 +124,7 @@ impl Volume {
                 if dentry.kind == FileKind::Directory {
                     stack.push((ino, child, dentry.ino));
                 } else {
-                    self.vfs.directories.remove_unannounced(ino, &child).map_err(fs_error)?;
+                    self.vfs.remove_unannounced(ino, &child).map_err(fs_error)?;
                 }
             }
         }

@@ -272,7 +272,7 @@ impl Startup<'_> {
         let mut backends = self.attach_backends(&namespace)?;
         let start = Instant::now();
         if writes {
-            let reader = running.map(|(_, vfs)| vfs.base.following.as_ref() as &dyn TreeReader);
+            let reader = running.map(|(_, vfs)| vfs.tree_reader());
             // A backend that the last checkpoint adds may hold still newer changes.
             while !self.promote((&follower, reader), &mut session, &namespace, &backends)? {
                 backends = self.attach_backends(&namespace)?;

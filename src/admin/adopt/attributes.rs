@@ -84,14 +84,14 @@ pub(super) fn set_flags_of_file(file: &File, flags: u32) -> io::Result<()> {
 }
 
 pub(super) fn inode_flags(vfs: &Vfs, ino: Ino) -> Result<u32, VfsError> {
-    Ok(vfs.base.inodes.flags(ino)?.bits())
+    Ok(vfs.inode_flags(ino)?.bits())
 }
 
 pub(super) fn set_inode_flags(vfs: &Vfs, ino: Ino, flags: u32) -> Result<(), VfsError> {
     if inode_flags(vfs, ino)? == flags {
         Ok(())
     } else {
-        vfs.attributes.set_flags(ino, InodeFlags::from_bits(flags))
+        vfs.set_inode_flags(ino, InodeFlags::from_bits(flags))
     }
 }
 

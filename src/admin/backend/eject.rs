@@ -197,7 +197,7 @@ impl Ejector<'_> {
     fn copy_metadata(&self) -> Result<()> {
         // A chain that ends after the checkpoint would leave the disk without the final row.
         let chains = self.volume.namespace.chains.all();
-        self.volume.vfs.write.sealer.release_chains(chains, true).map_err(failed)?;
+        self.volume.vfs.release_chains(chains, true).map_err(failed)?;
 
         let checkpointer = &self.volume.checkpointer;
         let sequence = checkpointer.write_local().map_err(failed)?;

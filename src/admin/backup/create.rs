@@ -62,7 +62,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     // Block garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
     let freeze = || {
-        let cut = volume.vfs.cuts.cut(top);
+        let cut = volume.vfs.cut(top);
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
         Ok((cut.view, cut.time))
     };

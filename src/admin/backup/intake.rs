@@ -183,13 +183,13 @@ impl<'i> Intake<'i> {
     }
 
     fn append(&mut self) -> Result<()> {
-        let backpressure = &self.volume.vfs.write.backpressure;
+        let vfs = &self.volume.vfs;
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes == 0 {
             return Ok(());
         }
 
-        backpressure.admit(bytes).map_err(|error| {
+        vfs.admit_to_disk(bytes).map_err(|error| {
             cannot_store(error).with_hint(format!(
                 "the volume's disk must keep {} free; make room there, and for a cache check in \
                  `cairn status` that its uploads succeed",
@@ -198,8 +198,7 @@ impl<'i> Intake<'i> {
         })?;
         self.volume.store.append(&std::mem::take(&mut self.batch)).map_err(cannot_store)?;
         self.unsynced_bytes += bytes;
-        self.is_short_of_disk =
-            backpressure.is_short_of_disk(2 * BATCH_BYTES).map_err(cannot_store)?;
+        self.is_short_of_disk = vfs.is_short_of_disk(2 * BATCH_BYTES).map_err(cannot_store)?;
         Ok(())
     }
 
@@ -209,13 +208,7 @@ impl<'i> Intake<'i> {
         self.is_short_of_disk = false;
 
         let volume = self.volume;
-        while volume
-            .vfs
-            .write
-            .backpressure
-            .awaits_eviction(2 * BATCH_BYTES)
-            .map_err(cannot_store)?
-        {
+        while volume.vfs.awaits_eviction(2 * BATCH_BYTES).map_err(cannot_store)? {
             self.interruption.stop("the wait for space in the cache")?;
             // A volume that is not mounted has no eviction thread.
             let start = Instant::now();

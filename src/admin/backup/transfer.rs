@@ -51,8 +51,8 @@ pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
 /// Takes a cut of an inode, and returns it with the inode's CID. The cut keeps all its blocks
 /// readable.
 fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid)> {
-    let cut = volume.vfs.cuts.cut(ino).map_err(|e| vfs_failure(e, label))?;
-    let root = volume.vfs.cids.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
+    let cut = volume.vfs.cut(ino).map_err(|e| vfs_failure(e, label))?;
+    let root = volume.vfs.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
     Ok((cut, root))
 }
 
@@ -67,7 +67,7 @@ impl Operation for Export {
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
         let fail = |error| vfs_failure(error, &display_path);
-        let cut = volume.vfs.cuts.cut(ino).map_err(fail)?;
+        let cut = volume.vfs.cut(ino).map_err(fail)?;
         let mut unreadable = Unreadable::default();
         if salvage {
             let interruption = Interruption::of_client(volume, client);
@@ -78,7 +78,7 @@ impl Operation for Export {
             return Err(damaged(format!("{display_path}: {}", problem.reason)));
         }
 
-        let top = volume.vfs.cids.cid_without(&cut, ino, &unreadable.inodes).map_err(fail)?;
+        let top = volume.vfs.cid_without(&cut, ino, &unreadable.inodes).map_err(fail)?;
         let mut roots = vec![top];
         let mut unrestored_rules = 0;
         if metadata {

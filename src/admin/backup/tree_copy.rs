@@ -73,10 +73,9 @@ impl<'c> TreeCopy<'c> {
                 }
                 Compared::Leave(pair) => {
                     let Some((node, ino)) = pair.old.zip(directories.pop()) else { break };
-                    let attributes = &volume.vfs.attributes;
-                    attributes.restore_attributes(ino, &node).map_err(failed)?;
+                    volume.vfs.restore_attributes(ino, &node).map_err(failed)?;
                     if !node.flags().is_empty() {
-                        attributes.set_flags(ino, node.flags()).map_err(failed)?;
+                        volume.vfs.set_inode_flags(ino, node.flags()).map_err(failed)?;
                     }
                 }
             }
@@ -96,7 +95,7 @@ impl<'c> TreeCopy<'c> {
         let vfs = &self.volume.vfs;
         if let Some(&known) = self.links.get(&node.ino) {
             overriding_flags(|| vfs.link(known, parent, name)).map_err(failed)?;
-            vfs.base.inodes.invalidate_attributes(known).map_err(failed)?;
+            vfs.invalidate_attributes(known).map_err(failed)?;
             return Ok(known);
         }
 

@@ -31,7 +31,7 @@ impl Operation for GetCid {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid> {
         let (ino, label) = resolve(volume, &self.path)?;
         let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &label))?;
-        Ok(PathCid { cid: volume.vfs.cids.public_cid(ino, &link).map_err(failed)?.to_string() })
+        Ok(PathCid { cid: volume.vfs.public_cid(ino, &link).map_err(failed)?.to_string() })
     }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         path: label,
         inode: ino.0,
         kind: info.inode.kind.as_str().to_owned(),
-        cid: volume.vfs.cids.public_cid(ino, &info.link).map_err(failed)?.to_string(),
+        cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
         size: info.inode.size,
         blocks: info.content.as_ref().map_or(u64::from(!directory), |content| content.blocks),
         dag_bytes: info.link.tsize,
@@ -95,7 +95,7 @@ fn sync_reporting(
     let total = AtomicU64::new(1);
     let work = || {
         let advance = || volume.advance_whole_points();
-        volume.vfs.syncs.sync_with(ino, patience, &advance, &mut |synced, found| {
+        volume.vfs.sync_with(ino, patience, &advance, &mut |synced, found| {
             // The last one is complete only with the metadata.
             done.store(synced.min(found - 1), Ordering::Relaxed);
             total.store(found, Ordering::Relaxed);

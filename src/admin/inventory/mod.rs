@@ -139,7 +139,7 @@ impl Lister<'_> {
 
     fn write_row(&mut self, path: &str, ino: Ino, inode: &InodeRecord) -> Result<()> {
         let is_file = inode.kind == FileKind::File;
-        let cid = self.volume.vfs.cids.leaf_cid(self.tree, ino, inode);
+        let cid = self.volume.vfs.leaf_cid(self.tree, ino, inode);
         let cid =
             cid.map_err(|error| vfs_failure(error, &printable(path)))?.map(|id| id.to_string());
         let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
@@ -212,7 +212,7 @@ impl Operation for WriteInventory {
             list(&view, &volume.namespace.views.now().map_err(failed)?, top.ok_or_else(missing)?)?
         } else {
             let top = resolve(volume, &self.path)?.0;
-            let view = volume.vfs.cuts.cut(top).map_err(|error| vfs_failure(error, &label))?.view;
+            let view = volume.vfs.cut(top).map_err(|error| vfs_failure(error, &label))?.view;
             list(&view, &view, top)?
         };
         Ok(SavedTable { rows, format: self.format, at: state.map(|state| state.moment()) })

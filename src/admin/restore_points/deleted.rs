@@ -178,7 +178,7 @@ impl Search<'_> {
 
 impl Operation for ListDeleted {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths> {
-        volume.vfs.restore_points.finish().map_err(failed)?;
+        volume.vfs.finish_restore_point().map_err(failed)?;
         let current = volume.namespace.views.now().map_err(failed)?;
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.

@@ -39,7 +39,7 @@ impl Operation for CompareTrees {
             if !state.is_current() {
                 return state.open(volume, &top);
             }
-            let view = volume.vfs.cuts.cut(Ino::ROOT).map_err(failed)?.view;
+            let view = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
             let ino = view.resolve(Ino::ROOT, &top).map_err(failed)?;
             Ok((view, ino))
         };

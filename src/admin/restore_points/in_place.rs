@@ -85,7 +85,7 @@ impl InPlace<'_, '_> {
         let restored = self.walk(top, parent, path);
         // Links that were added later are missing from the cached attributes.
         for ino in self.restoration.links.values() {
-            self.volume.vfs.base.inodes.invalidate_attributes(*ino).map_err(failed)?;
+            self.volume.vfs.invalidate_attributes(*ino).map_err(failed)?;
         }
         restored
     }
@@ -113,7 +113,7 @@ impl InPlace<'_, '_> {
                         // Likewise, so that they are never more open than they were.
                         let is_restricted = new.flags().is_empty()
                             && !has_same_attributes(old, new)
-                            && volume.vfs.attributes.restrict_to(new.ino, old).map_err(failed)?;
+                            && volume.vfs.restrict_directory_to(new.ino, old).map_err(failed)?;
                         let entered =
                             Directory { is_changed: is_restricted, ..Directory::new(new.ino) };
                         ancestors.push(std::mem::replace(&mut directory, entered));
@@ -122,7 +122,7 @@ impl InPlace<'_, '_> {
                     (Some(old), Some(new))
                         if old.has_content_of(new)
                             && has_same_attributes(old, new)
-                            && !volume.vfs.write.recovery.awaits_patches(new.ino) =>
+                            && !volume.vfs.awaits_patches(new.ino) =>
                     {
                         self.restore_flags(old, new)?;
                     }
@@ -145,7 +145,7 @@ impl InPlace<'_, '_> {
                             protected.add(path_of(names));
                         }
                     } else if !has_old_time || !is_same {
-                        let restored = volume.vfs.attributes.restore_attributes(new.ino, &old);
+                        let restored = volume.vfs.restore_attributes(new.ino, &old);
                         restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
                     }
                     self.restore_flags(&old, &new)?;
@@ -161,7 +161,7 @@ impl InPlace<'_, '_> {
         if old.flags().is_empty() || !new.flags().is_empty() {
             return Ok(());
         }
-        self.volume.vfs.attributes.set_flags(new.ino, old.flags()).map_err(failed)
+        self.volume.vfs.set_inode_flags(new.ino, old.flags()).map_err(failed)
     }
 
     /// Returns whether a flag forbids changing `entry`, or removing anything below it.
@@ -239,10 +239,10 @@ impl InPlace<'_, '_> {
                     }
                     // The mount renames no protected file.
                     let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
-                    volume.vfs.attributes.set_flags(ino, InodeFlags::default()).map_err(failed)?;
+                    volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
                     let replaced = self.editor.replace(volume, staged, &entry);
                     if !old.flags().is_empty() {
-                        volume.vfs.attributes.set_flags(ino, old.flags()).map_err(failed)?;
+                        volume.vfs.set_inode_flags(ino, old.flags()).map_err(failed)?;
                     }
                     replaced
                 })?;

@@ -79,7 +79,7 @@ impl Operation for PreviewRestore {
         let mut current = volume.namespace.views.now().map_err(failed)?;
         if current.resolve(Ino::ROOT, &top).map_err(failed)?.is_some() {
             // A restore also replaces what has been written to open files.
-            current = volume.vfs.cuts.cut(Ino::ROOT).map_err(failed)?.view;
+            current = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
         }
         let new_top = current.resolve(Ino::ROOT, &top).map_err(failed)?;
         let mut walk = Comparison::new((&earlier, old_top), (&current, new_top)).map_err(failed)?;

@@ -194,17 +194,17 @@ pub(crate) fn create_directory(
     };
     let making = volume.vfs.begin_making(parent, name);
     let ino = making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
-    volume.vfs.attributes.restore_attributes(ino, old).map(|()| ino)
+    volume.vfs.restore_attributes(ino, old).map(|()| ino)
 }
 
 /// Returns the name of a restore point that has the current tree.
 pub(super) fn point_of_now(volume: &Volume) -> Result<String> {
-    if volume.vfs.restore_points.unchanged_state().map_err(failed)?.is_some()
+    if volume.vfs.unchanged_point_state().map_err(failed)?.is_some()
         && let Some(newest) = volume.namespace.points.list().all.last()
     {
         return Ok(newest.name());
     }
-    let point = volume.vfs.restore_points.create(PointKind::BeforeBurst);
+    let point = volume.vfs.create_restore_point(PointKind::BeforeBurst);
     Ok(point.map_err(|error| vfs_failure(error, "restore"))?.name())
 }
 
@@ -233,7 +233,7 @@ impl Operation for RestorePath {
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.stop("the restore").is_err();
         let rebuilt =
-            volume.vfs.deltas.rebuild_for_restore(&view, top, sources.as_ref(), &is_cancelled);
+            volume.vfs.rebuild_deltas_for_restore(&view, top, sources.as_ref(), &is_cancelled);
         rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
@@ -244,8 +244,8 @@ impl Operation for RestorePath {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let (counts, _) =
                 create_atomically(volume, mountpoint, to, spool, |making, (parent, name)| {
-                    let saved = volume.vfs.base.policies.policy_in(&view, top).map_err(failed)?;
-                    let rule = volume.vfs.base.policies.rule_to_keep(&saved, parent, &inode.policy);
+                    let saved = volume.vfs.policy_in(&view, top).map_err(failed)?;
+                    let rule = volume.vfs.rule_to_keep(&saved, parent, &inode.policy);
                     restoration.top_rule = rule.map_err(failed)?;
                     let mut on_page = |counts: &TreeCounts| {
                         report_files(counts.files)

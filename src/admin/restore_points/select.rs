@@ -53,7 +53,7 @@ impl State {
 
     /// Returns every restore point and snapshot, oldest first.
     pub fn earlier(volume: &Volume) -> Result<Vec<Self>> {
-        volume.vfs.restore_points.finish().map_err(failed)?;
+        volume.vfs.finish_restore_point().map_err(failed)?;
         let mut all: Vec<_> =
             volume.namespace.points.list().all.iter().map(Self::of_point).collect();
         for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {

@@ -81,9 +81,7 @@ impl Permit {
             Err(_) if volume.shutdown.is_triggered() => RunResult::Interrupted,
             Err(failure) if failure.code == ErrorCode::Damaged => RunResult::Damaged,
             // This node is handing over, and the next leader repeats the run.
-            Err(_) if is_shared(spec) && volume.vfs.base.access.is_frozen() => {
-                RunResult::Interrupted
-            }
+            Err(_) if is_shared(spec) && volume.vfs.is_frozen() => RunResult::Interrupted,
             Err(_) if is_interrupted() => RunResult::Interrupted,
             Err(_) => RunResult::Failed,
         };
@@ -220,7 +218,7 @@ mod tests {
             ..ScheduleSpec::default()
         };
 
-        volume.vfs.base.access.set_frozen(true);
+        volume.vfs.set_frozen(true);
         let permit = Permit::acquire(&volume, &spec).unwrap();
         permit.run(None, 0, &mut |_| {}).unwrap_err();
 

@@ -77,7 +77,7 @@ impl Scheduler {
     /// A backup waits while this machine's tree is out of date, and becomes overdue if that lasts.
     fn may_run(&self, volume: &Volume, spec: &ScheduleSpec) -> bool {
         let has_its_source = || spec.task != ScheduleTask::Backup || volume.staleness().is_none();
-        let writes = self.is_writer && !volume.vfs.base.access.is_frozen();
+        let writes = self.is_writer && !volume.vfs.is_frozen();
         writes || (!is_shared(spec) && has_its_source())
     }
 

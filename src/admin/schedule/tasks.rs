@@ -54,11 +54,11 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     if let Some(reason) = volume.registry.fence_reason() {
         return Err(failed(format!("this mount accepts no changes: {reason}")));
     }
-    let state = volume.vfs.restore_points.unchanged_state().map_err(failed)?;
+    let state = volume.vfs.unchanged_point_state().map_err(failed)?;
     let same = own().pop().filter(|last| Some(last.state) == state);
     done.is_skipped = same.is_some();
     let point =
-        same.map_or_else(|| volume.vfs.restore_points.create(PointKind::Scheduled(&spec.name)), Ok);
+        same.map_or_else(|| volume.vfs.create_restore_point(PointKind::Scheduled(&spec.name)), Ok);
     let point = point.map_err(|error| vfs_failure(error, "snapshot"))?;
     (done.bytes, done.detail) = (point.bytes, point.name());
     if !done.is_skipped {

@@ -244,7 +244,7 @@ impl<'a> Diagnosis<'a> {
                         self.command("pin ls --state below_min")
                     ))
                 }),
-            ConditionKind::Behind if self.volume.vfs.base.access.is_frozen() => {
+            ConditionKind::Behind if self.volume.vfs.is_frozen() => {
                 own(format!("See {}.", self.command("cluster status")))
             }
             ConditionKind::Behind if self.volume.follower.is_some() => own(format!(
@@ -501,7 +501,7 @@ impl<'a> Diagnosis<'a> {
             unverified: self.stats.unverified,
             target: self.policy.target.into(),
             everywhere: domains.len(),
-            writing: self.volume.vfs.write.interval.uncommitted().bytes,
+            writing: self.volume.vfs.uncommitted().bytes,
         }
     }
 

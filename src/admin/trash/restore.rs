@@ -128,7 +128,7 @@ fn create_file(
     let making = volume.vfs.begin_making(parent, name);
     let own = old.map_or("", |old| old.policy.as_str());
     let saved = volume.replicator.policies().of(&record.policies);
-    let created = volume.vfs.base.policies.rule_to_keep(&saved, parent, own).and_then(|rule| {
+    let created = volume.vfs.rule_to_keep(&saved, parent, own).and_then(|rule| {
         let ino = making.graft(parent, name, &node, &attributes, &[], None)?;
         // The rule comes before the content, whose upload starts at once.
         if let Some(rule) = Some(rule.as_deref().unwrap_or(own)).filter(|rule| !rule.is_empty()) {
@@ -336,9 +336,8 @@ impl<'v> PathRestore<'v> {
                 );
             };
             let view = &self.points[position];
-            let copied = volume.vfs.base.policies.policy_in(view, node.ino).and_then(|policy| {
-                let top_rule =
-                    volume.vfs.base.policies.rule_to_keep(&policy, parent, &node.inode.policy)?;
+            let copied = volume.vfs.policy_in(view, node.ino).and_then(|policy| {
+                let top_rule = volume.vfs.rule_to_keep(&policy, parent, &node.inode.policy)?;
                 let mut restoration = Restoration { top_rule, ..Restoration::default() };
                 let making = volume.vfs.begin_making(parent, hidden);
                 making.copy_from(view, node.ino, parent, hidden, &mut restoration, &mut |_| Ok(()))
@@ -360,8 +359,8 @@ impl<'v> PathRestore<'v> {
 
     fn finish(self) -> Result<RestoredFiles> {
         for (ino, old) in &self.directories {
-            self.volume.vfs.attributes.restore_attributes(*ino, old).map_err(failed)?;
-            self.volume.vfs.attributes.set_flags(*ino, old.flags()).map_err(failed)?;
+            self.volume.vfs.restore_attributes(*ino, old).map_err(failed)?;
+            self.volume.vfs.set_inode_flags(*ino, old.flags()).map_err(failed)?;
         }
         self.staging.close(self.volume).map(|()| self.report)
     }
@@ -375,7 +374,7 @@ impl Operation for RestoreTrashPath {
         let (top, source) = split_path(&self.path)?;
         let (destination, path) = split_path(self.to.as_ref().unwrap_or(&self.path))?;
         let _hold = volume.store.hold();
-        volume.vfs.restore_points.finish().map_err(failed)?;
+        volume.vfs.finish_restore_point().map_err(failed)?;
         let mut files = files_below(volume, &top)?;
         // The trash knows one path of each content, and no entry that lacks content of its own.
         let deleted = deleted_along(volume, &top, MAX_FILES).map_err(failed)?;

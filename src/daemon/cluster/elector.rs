@@ -251,7 +251,7 @@ impl Elector {
         let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
         if !node.options.forwards {
-            volume.vfs.orphans.forget_clients().map_err(failed)?;
+            volume.vfs.forget_clients().map_err(failed)?;
         }
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
@@ -384,7 +384,7 @@ impl Elector {
         volume: &Volume,
         successor: &Successor,
     ) -> Result<()> {
-        volume.vfs.base.access.set_frozen(true);
+        volume.vfs.set_frozen(true);
         progress.frozen = Some(Instant::now());
         self.node.term.lock().take();
         volume.registry.fence(format!("node \"{}\" takes over as the leader", successor.node));
@@ -407,8 +407,7 @@ impl Elector {
         let mount = self.mount.upgrade();
         // A drain ends the locks of the nodes that cannot resume, so a refusal should come before it.
         if let Some(mount) = &mount {
-            let flush =
-                || volume.flush_for_successor().map(|()| volume.vfs.base.access.set_frozen(false));
+            let flush = || volume.flush_for_successor().map(|()| volume.vfs.set_frozen(false));
             mount.host.while_paused(flush).ok_or_else(|| {
                 refusal_to_hand_over("writes are still waiting for the backends")
             })??;
@@ -444,7 +443,7 @@ impl Elector {
 
     pub(super) fn accepts_changes(&self) -> bool {
         self.node.leading_epoch().is_some()
-            && self.state.volume().is_ok_and(|volume| !volume.vfs.base.access.is_frozen())
+            && self.state.volume().is_ok_and(|volume| !volume.vfs.is_frozen())
     }
 
     pub(super) fn check_candidate(&self, force: bool) -> Result<()> {

@@ -500,7 +500,7 @@ impl Drop for Model {
 
 /// Lets the repairs that can be done finish, and writes the checkpoint that records them.
 fn settle(volume: &Volume) {
-    volume.vfs.write.sealer.seal_closed_files();
+    volume.vfs.seal_closed_files();
     let start = Instant::now();
     let pause = Shutdown::default();
     while !volume.replicator.is_idle() && start.elapsed() < SETTLE_DEADLINE {

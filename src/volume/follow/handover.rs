@@ -189,7 +189,7 @@ impl Volume {
         if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
             return Err(refusal_to_hand_over("its uploads are too far behind"));
         }
-        self.vfs.base.access.set_frozen(true);
+        self.vfs.set_frozen(true);
         let flush = || {
             self.vfs.commit_all().map_err(failed)?;
             let local_only = || self.local_only_files();
@@ -207,13 +207,13 @@ impl Volume {
             }
             Ok(())
         };
-        flush().inspect_err(|_| self.vfs.base.access.set_frozen(false))
+        flush().inspect_err(|_| self.vfs.set_frozen(false))
     }
 
     /// Stops everything that changes the tree or the local store, so that another session can start.
     /// Reads continue.
     pub(crate) fn quiesce(&self) {
-        self.vfs.base.access.set_frozen(true);
+        self.vfs.set_frozen(true);
         if self.shutdown.is_triggered() {
             return;
         }

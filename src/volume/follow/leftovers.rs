@@ -30,7 +30,7 @@ pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
 
 fn policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
     let mut all = volume.replicator.policies().all();
-    all.push(Arc::new(volume.vfs.base.policies.policy_of(Ino::ROOT).map_err(failed)?));
+    all.push(Arc::new(volume.vfs.policy_of(Ino::ROOT).map_err(failed)?));
     Ok(all)
 }
 
@@ -67,8 +67,7 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
             && !metadata.local_syncs
             && !metadata.holders.is_empty()
             && (volume.registry.voting.has_voters()
-                || (volume.vfs.write.interval.uncommitted().files == 0
-                    && volume.vfs.journal().lag().is_zero()))
+                || (volume.vfs.uncommitted().files == 0 && volume.vfs.journal().lag().is_zero()))
     };
     if !path.exists() && (is_fresh || has_caught_up()) {
         fs::write(path, "").map_err(failed)?;

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::metadata::BackendRecord;
 use crate::replication::voting::Ballot;
 use crate::replication::{
-    BackendList, Head, Poll, ReplicationError, Scope, Survey, Tombstone, TreeReader, Watermark,
+    BackendList, Head, Poll, ReplicationError, Scope, Survey, Tombstone, Watermark,
 };
 use crate::runtime::{Worker, in_parallel};
 use crate::types::BackendId;
@@ -23,7 +23,7 @@ impl Volume {
     pub(crate) fn start_following(&self, intent: Intent) -> Result<()> {
         let Some(follower) = &self.follower else { return Ok(()) };
         let files = follower.patched_files();
-        self.vfs.base.following.publish(&mut || Ok(files.clone())).map_err(failed)?;
+        self.vfs.tree_reader().publish(&mut || Ok(files.clone())).map_err(failed)?;
         follower.progress().head.inspect(|head| self.checkpointer.show(head));
         if intent == Intent::Follow
             && let Err(error) = self.catch_up()
@@ -66,7 +66,7 @@ impl Volume {
                 backends: &backends,
                 scope: Scope::UpTo(&shown),
                 bridge: &self.bridge,
-                reader: Some(self.vfs.base.following.as_ref()),
+                reader: Some(self.vfs.tree_reader()),
                 is_final: false,
                 failed: &|id, error| tracing::debug!(%error, backend = %id, "cannot read the journal"),
             })
@@ -75,7 +75,7 @@ impl Volume {
             tracing::debug!(%error, "cannot download the missing patches; retrying");
         }
 
-        self.vfs.base.locks.wake_readers();
+        self.vfs.wake_readers();
     }
 
     /// Applies the writer's new changes. Returns whether the tree then has every change that the
@@ -101,11 +101,11 @@ impl Volume {
             backends: &backends,
             scope: watermark.as_ref().map_or(Scope::Newer, Scope::UpTo),
             bridge: &self.bridge,
-            reader: Some(self.vfs.base.following.as_ref()),
+            reader: Some(self.vfs.tree_reader()),
             is_final: false,
             failed: &report,
         });
-        self.vfs.base.locks.wake_readers();
+        self.vfs.wake_readers();
         let shown = self.checkpointer.newest().map(|(_, id)| id);
         if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != shown) {
             let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();

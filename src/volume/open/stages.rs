@@ -207,17 +207,17 @@ impl Stages<'_> {
             },
         })
         .map_err(failed)?;
-        vfs.base.access.set_frozen(self.role.is_standby());
+        vfs.set_frozen(self.role.is_standby());
         let is_elected = replicator.registry().term().get().is_some();
         if self.role.is_writer() && !is_elected && !self.mode.read_only {
-            vfs.orphans.forget_clients().map_err(failed)?;
+            vfs.forget_clients().map_err(failed)?;
         }
 
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
-        vfs.write.interval.start(intervals).map_err(failed)?;
+        vfs.start_commit_timer(intervals).map_err(failed)?;
         if self.role.is_writer() {
-            vfs.write.sealer.start(self.shutdown.clone()).map_err(failed)?;
+            vfs.start_sealer(self.shutdown.clone()).map_err(failed)?;
         }
         Ok(vfs)
     }

@@ -111,7 +111,7 @@ impl Assessor {
 
     pub fn assess(&self) -> Safety {
         let facts = self.gather();
-        let open = self.vfs.write.interval.uncommitted();
+        let open = self.vfs.uncommitted();
         let lag = if verdict::has_remote_backend(&facts) && !self.vfs.is_read_only() {
             self.vfs.journal().lag().max(open.oldest_closed)
         } else {
@@ -162,7 +162,7 @@ impl Assessor {
         let stats = self.namespace.stats();
         let coverage = self.namespace.holdings.coverage();
         let metadata = self.checkpointer.metadata_state();
-        let open = self.vfs.write.interval.uncommitted();
+        let open = self.vfs.uncommitted();
         let following = self.follower.as_deref().map(following);
 
         let backends = places.all.iter().filter(|one| !one.id.is_local()).map(|backend| {
@@ -199,10 +199,10 @@ impl Assessor {
             total_files: stats.files.max(coverage.files(|_| true)),
             counts_versions: coverage.files(|_| true) > stats.files,
             unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places))
-                + self.vfs.write.recovery.awaiting_files().len() as u64,
+                + self.vfs.files_awaiting_patches().len() as u64,
             lost_files: coverage
                 .files(|one| is_unreadable(one, &places) && !is_on_unplugged_disk(one)),
-            damaged_files: self.vfs.write.recovery.held_files().len() as u64,
+            damaged_files: self.vfs.held_files().len() as u64,
             local_only_files: coverage.files(|holders| !is_protected(holders)),
             overdue_files: open.overdue,
             journal_error: unreplayed.as_ref().err().map(ToString::to_string),
@@ -212,7 +212,7 @@ impl Assessor {
             is_block_check_pending: BlockCheck::is_pending(&self.namespace).unwrap_or(true),
             conflicts: self.checkpointer.conflicts().len() as u64,
             fence_reason: self.registry.fence_reason(),
-            is_standby: self.vfs.base.access.is_frozen(),
+            is_standby: self.vfs.is_frozen(),
             leader_problem: self.registry.peers().and_then(|peers| peers.leader_problem()),
             ahead: metadata.ahead.first().cloned(),
             unchecked: metadata.unchecked.first().or(being_checked.first()).cloned(),
@@ -290,8 +290,7 @@ impl Assessor {
                 false
             })
         };
-        self.registry.is_unplugged(id)
-            && (self.vfs.write.interval.uncommitted().files > 0 || !has_every_change())
+        self.registry.is_unplugged(id) && (self.vfs.uncommitted().files > 0 || !has_every_change())
     }
 
     fn locks(&self) -> Vec<LockExpiry> {
@@ -302,7 +301,7 @@ impl Assessor {
     }
 
     fn has_stranded_bytes(&self) -> bool {
-        self.vfs.write.recovery.has_stranded_bytes().unwrap_or_else(|error| {
+        self.vfs.has_stranded_bytes().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the staged files");
             true
         })

@@ -95,8 +95,7 @@ impl RecoveryWorker {
     }
 
     fn awaits_journal(&self) -> bool {
-        let recovery = &self.vfs.write.recovery;
-        !recovery.held_files().is_empty() || !recovery.awaiting_files().is_empty()
+        !self.vfs.held_files().is_empty() || !self.vfs.files_awaiting_patches().is_empty()
     }
 
     fn awaits_block_check(&self) -> bool {
@@ -144,13 +143,13 @@ impl RecoveryWorker {
             journal.failures.is_empty() && survey.backends.len() == self.registry.specs().len();
         let patches = SavedPatches::open(self.checkpointer.dir()).map_err(failed)?;
 
-        let recovery = &self.vfs.write.recovery;
-        recovery.repair_held_files(&patches, is_final).map_err(failed)?;
+        self.vfs.repair_held_files(&patches, is_final).map_err(failed)?;
         // The other side of a conflict may have later changes to the same files.
         if self.is_tree_current(&survey) && self.checkpointer.conflicts().is_empty() {
-            let rolled_back = recovery.replay_awaited(&patches, is_final).map_err(failed)?;
+            let rolled_back =
+                self.vfs.replay_awaited_patches(&patches, is_final).map_err(failed)?;
             self.report_rolled_back(&rolled_back)?;
-        } else if !recovery.awaiting_files().is_empty() {
+        } else if !self.vfs.files_awaiting_patches().is_empty() {
             tracing::info!("some files stay unreadable, because a backend may have newer changes");
         }
         patches.remove().map_err(failed)?;
@@ -216,7 +215,7 @@ impl RecoveryWorker {
             if restored.contains(&file.ino) {
                 continue;
             }
-            let outcome = self.vfs.write.recovery.roll_back(file.ino, &file.root, &patches);
+            let outcome = self.vfs.roll_back(file.ino, &file.root, &patches);
             match outcome.map_err(failed)? {
                 Rollback::Restored => {
                     restored.insert(file.ino);

@@ -114,7 +114,7 @@ impl RestorePointKeeper {
             let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
             };
-            let finished = vfs.restore_points.finish().map_err(failed);
+            let finished = vfs.finish_restore_point().map_err(failed);
             let created = finished.and_then(|()| self.create_if_due(&vfs, &mut unsaved));
             // Removal frees space, so it runs even if the creation has failed.
             let advanced = self.advance_whole_points();
@@ -123,7 +123,7 @@ impl RestorePointKeeper {
             let mut done = removed.and(created).and(advanced).and(replicated);
             let points = self.namespace.points.list();
             if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
-                vfs.restore_points.invalidate_listings();
+                vfs.invalidate_point_listings();
             }
             drop(vfs);
             if done.is_ok() && swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
@@ -155,9 +155,9 @@ impl RestorePointKeeper {
         let Some(interval) = self.config.interval() else { return Ok(()) };
         let has_files = self.config.quiet().is_some() && self.namespace.stats().files > 0;
         if (has_files || self.is_overdue(interval))
-            && vfs.restore_points.unchanged_state().map_err(failed)?.is_none()
+            && vfs.unchanged_point_state().map_err(failed)?.is_none()
         {
-            vfs.restore_points.create(PointKind::BeforeBurst).map_err(failed)?;
+            vfs.create_restore_point(PointKind::BeforeBurst).map_err(failed)?;
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl RestorePointKeeper {
             .quiet()
             .zip(unsaved.latest)
             .is_some_and(|(quiet, at)| at.elapsed() >= quiet);
-        if vfs.restore_points.unchanged_state().map_err(failed)?.is_none() {
+        if vfs.unchanged_point_state().map_err(failed)?.is_none() {
             let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
                 PointKind::BeforeBurst
             } else if self.is_overdue(interval) && since.elapsed() >= interval.min(BURST_GRACE) {
@@ -184,7 +184,7 @@ impl RestorePointKeeper {
                 }
                 return Ok(());
             };
-            vfs.restore_points.create(kind).map_err(failed)?;
+            vfs.create_restore_point(kind).map_err(failed)?;
             unsaved.commits = self.namespace.commits();
             (unsaved.since, unsaved.latest) = (None, None);
         } else if is_quiet || self.config.quiet().is_none() || unsaved.latest.is_none() {
@@ -307,7 +307,7 @@ impl RestorePointKeeper {
                 break;
             }
             let Some(vfs) = self.vfs.upgrade() else { break };
-            vfs.restore_points.finish().map_err(failed)?;
+            vfs.finish_restore_point().map_err(failed)?;
         }
         Ok(())
     }

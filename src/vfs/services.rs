@@ -1,0 +1,300 @@
+//! The methods through which the layers above use the components of [`Vfs`].
+//!
+//! Only this layer knows how the filesystem is divided. The component's method of each has the
+//! details. The public methods of this kind are in `released`.
+
+use std::collections::HashSet;
+use std::io;
+
+use super::cut::Cut;
+use super::error::Result;
+use super::filesystem::Vfs;
+use super::write::commit_interval::Uncommitted;
+use super::write::commit_timer::CommitIntervals;
+use super::write::crash_recovery::Rollback;
+use crate::content::Link;
+use crate::metadata::{
+    Chain, InodeFlags, InodeRecord, PointKind, RestorePoint, Sources, TreeNode, TreeView,
+};
+use crate::replication::{Patience, Policy, SavedPatches, TreeReader, WriteResult};
+use crate::runtime::Shutdown;
+use crate::types::{Cid, Ino, Name, WideCid};
+
+/// Inodes and names, as restores and imports change them.
+impl Vfs {
+    /// Returns an inode's flags, such as immutable and append-only.
+    pub(crate) fn inode_flags(&self, ino: Ino) -> Result<InodeFlags> {
+        self.base.inodes.flags(ino)
+    }
+
+    /// Replaces an inode's flags. The caller has checked the privilege.
+    pub(crate) fn set_inode_flags(&self, ino: Ino, flags: InodeFlags) -> Result<()> {
+        self.attributes.set_flags(ino, flags)
+    }
+
+    /// Drops the cached attributes of an inode whose row was changed directly.
+    pub(crate) fn invalidate_attributes(&self, ino: Ino) -> Result<()> {
+        self.base.inodes.invalidate_attributes(ino)
+    }
+
+    /// Takes from a directory the permissions that `old` lacks. Returns whether it had any.
+    pub(crate) fn restrict_directory_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
+        self.attributes.restrict_to(ino, old)
+    }
+
+    /// Gives a directory the attributes of `old`, except for its flags.
+    pub(crate) fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
+        self.attributes.restore_attributes(ino, old)
+    }
+
+    /// Removes a file or an empty directory without the kernel's knowledge.
+    pub(crate) fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
+        self.directories.remove_unannounced(parent, name)
+    }
+
+    /// Returns the policy that the rules in `view` give an inode.
+    pub(crate) fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy> {
+        self.base.policies.policy_in(view, ino)
+    }
+
+    /// Returns the rule that an inode in `directory` needs to keep its `saved` policy, or `None` if
+    /// its `own` rule does that.
+    pub(crate) fn rule_to_keep(
+        &self,
+        saved: &Policy,
+        directory: Ino,
+        own: &str,
+    ) -> Result<Option<String>> {
+        self.base.policies.rule_to_keep(saved, directory, own)
+    }
+
+    /// Fails if `bytes` do not fit on the local disk, beside its reserve and the admitted writes.
+    pub(crate) fn admit_to_disk(&self, bytes: u64) -> Result<()> {
+        self.write.backpressure.admit(bytes)
+    }
+
+    /// Returns whether the local disk lacks space for `bytes` more.
+    pub(crate) fn is_short_of_disk(&self, bytes: u64) -> Result<bool> {
+        self.write.backpressure.is_short_of_disk(bytes)
+    }
+
+    /// Returns whether a write of `bytes` should wait for the cache to evict data.
+    pub(crate) fn awaits_eviction(&self, bytes: u64) -> Result<bool> {
+        self.write.backpressure.awaits_eviction(bytes)
+    }
+}
+
+/// Cuts, their CIDs, and restore points.
+impl Vfs {
+    /// Takes a cut of `top` and everything below it, with every change that ended before the call.
+    pub(crate) fn cut(&self, top: Ino) -> Result<Cut<'_>> {
+        self.cuts.cut(top)
+    }
+
+    /// Returns the CID of `ino` at a cut, and stores the nodes that lead to its files.
+    pub(crate) fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
+        self.cids.cid_at(cut, ino)
+    }
+
+    /// Like [`Self::cid_at`], but leaves out the files among `unreadable`.
+    pub(crate) fn cid_without(
+        &self,
+        cut: &Cut<'_>,
+        ino: Ino,
+        unreadable: &HashSet<Ino>,
+    ) -> Result<WideCid> {
+        self.cids.cid_without(cut, ino, unreadable)
+    }
+
+    /// Returns the CID to show for an inode's current `link`.
+    pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
+        self.cids.public_cid(ino, link)
+    }
+
+    /// Returns the CID to show for a file or symlink in a view, and stores nothing.
+    pub(crate) fn leaf_cid(
+        &self,
+        view: &TreeView<'_>,
+        ino: Ino,
+        record: &InodeRecord,
+    ) -> Result<Option<WideCid>> {
+        self.cids.leaf_cid(view, ino, record)
+    }
+
+    /// Creates a restore point of the present state, and makes it durable locally.
+    pub(crate) fn create_restore_point(&self, kind: PointKind<'_>) -> Result<RestorePoint> {
+        self.restore_points.create(kind)
+    }
+
+    /// Completes the restore point that a request has begun, if any.
+    pub(crate) fn finish_restore_point(&self) -> Result<()> {
+        self.restore_points.finish()
+    }
+
+    /// Creates an unlisted restore point, unless the newest one has the present state.
+    pub(crate) fn ensure_current_restore_point(&self) -> Result<()> {
+        self.restore_points.ensure_current()
+    }
+
+    /// Returns the [`RestorePoint::state`] of the newest point, if nothing has changed since.
+    pub(crate) fn unchanged_point_state(&self) -> Result<Option<u64>> {
+        self.restore_points.unchanged_state()
+    }
+
+    /// Invalidates the cached listings of the directories of restore points.
+    pub(crate) fn invalidate_point_listings(&self) {
+        self.restore_points.invalidate_listings();
+    }
+
+    /// Rebuilds the contents of the versions below `top` that are stored as deltas.
+    pub(crate) fn rebuild_deltas_for_restore(
+        &self,
+        view: &TreeView<'_>,
+        top: Ino,
+        sources: &dyn Sources,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<()> {
+        self.deltas.rebuild_for_restore(view, top, sources, is_cancelled)
+    }
+}
+
+/// The background work that makes writes durable.
+impl Vfs {
+    /// Starts the thread that commits the files which no program syncs.
+    pub(crate) fn start_commit_timer(&self, intervals: CommitIntervals) -> io::Result<()> {
+        self.write.interval.start(intervals)
+    }
+
+    /// Stops the commit timer without a last commit.
+    pub(crate) fn stop_commit_timer(&self) {
+        self.write.interval.stop();
+    }
+
+    /// Returns how much written data has not been committed yet.
+    pub(crate) fn uncommitted(&self) -> Uncommitted {
+        self.write.interval.uncommitted()
+    }
+
+    /// Ends the commit threads, which would otherwise keep the volume's files open.
+    pub(crate) fn stop_committer(&self) {
+        self.write.committer.stop();
+    }
+
+    /// Starts the thread that turns journalled changes into blocks. It ends on `shutdown`.
+    pub(crate) fn start_sealer(&self, shutdown: Shutdown) -> io::Result<()> {
+        self.write.sealer.start(shutdown)
+    }
+
+    /// Seals the closed files in the journal, and waits briefly until their blocks are replicated.
+    pub(crate) fn seal_closed_files(&self) {
+        self.write.sealer.seal_closed_files();
+    }
+
+    /// Releases those of the journal's `chains` that a recovery no longer needs. `acknowledging`
+    /// says that newer content is about to be acknowledged.
+    pub(crate) fn release_chains(
+        &self,
+        chains: impl IntoIterator<Item = (Ino, Chain)>,
+        acknowledging: bool,
+    ) -> Result<()> {
+        self.write.sealer.release_chains(chains, acknowledging)
+    }
+
+    /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.
+    pub(crate) fn sync_with(
+        &self,
+        ino: Ino,
+        patience: Patience,
+        before_metadata: &dyn Fn(),
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<WriteResult> {
+        self.syncs.sync_with(ino, patience, before_metadata, progress)
+    }
+}
+
+/// The files that a crash or a recovery has left incomplete.
+impl Vfs {
+    /// Returns the files that cannot be opened until a backend's journal repairs them.
+    pub(crate) fn held_files(&self) -> Vec<Ino> {
+        self.write.recovery.held_files()
+    }
+
+    /// Repairs the held files from `patches`. `is_final` says that no backend has further patches.
+    pub(crate) fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
+        self.write.recovery.repair_held_files(patches, is_final)
+    }
+
+    /// Returns the files that cannot be opened until their latest patches are found or known to be
+    /// lost.
+    pub(crate) fn files_awaiting_patches(&self) -> Vec<Ino> {
+        self.write.recovery.awaiting_files()
+    }
+
+    /// Returns whether `ino` is among the [`Self::files_awaiting_patches`].
+    pub(crate) fn awaits_patches(&self, ino: Ino) -> bool {
+        self.write.recovery.awaits_patches(ino)
+    }
+
+    /// Applies `patches` to the files that await them. Returns the files that were rolled back.
+    pub(crate) fn replay_awaited_patches(
+        &self,
+        patches: &SavedPatches,
+        is_final: bool,
+    ) -> Result<Vec<Ino>> {
+        self.write.recovery.replay_awaited(patches, is_final)
+    }
+
+    /// Returns whether a crash has left staged bytes that this mount could not adopt.
+    pub(crate) fn has_stranded_bytes(&self) -> Result<bool> {
+        self.write.recovery.has_stranded_bytes()
+    }
+
+    /// Rebuilds the content `lost` of an inode from its patches, or else restores its previous
+    /// content.
+    pub(crate) fn roll_back(
+        &self,
+        ino: Ino,
+        lost: &Cid,
+        patches: &SavedPatches,
+    ) -> Result<Rollback> {
+        self.write.recovery.roll_back(ino, lost, patches)
+    }
+}
+
+/// The role of this mount in a cluster.
+impl Vfs {
+    /// Returns whether changes are refused for now, as during a change of leader.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.base.access.is_frozen()
+    }
+
+    /// Refuses changes, or accepts them again.
+    pub(crate) fn set_frozen(&self, frozen: bool) {
+        self.base.access.set_frozen(frozen);
+    }
+
+    /// Returns whether the tree shows the writes of another machine.
+    pub(crate) fn is_following(&self) -> bool {
+        self.base.following.is_following()
+    }
+
+    /// Returns whether a follower's tree was read since the last call, or has an open file.
+    pub(crate) fn take_follower_use(&self) -> bool {
+        self.base.following.take_use()
+    }
+
+    /// Returns the reader that a follower notifies of each update of the tree.
+    pub(crate) fn tree_reader(&self) -> &dyn TreeReader {
+        self.base.following.as_ref()
+    }
+
+    /// Wakes the requests that wait for a commit or for patches, so that they check again.
+    pub(crate) fn wake_readers(&self) {
+        self.base.locks.wake_readers();
+    }
+
+    /// Deletes what was kept for the mounts of other nodes, which then cannot resume their calls.
+    pub(crate) fn forget_clients(&self) -> Result<()> {
+        self.orphans.forget_clients()
+    }
+}
