@@ -80,7 +80,7 @@ pub(crate) fn gc(
         keeper.sweep()?;
     }
     if request.abandon_whole {
-        let retention = Retention::new(&volume.namespace, volume.registry.places());
+        let retention = Retention::new(&volume.namespace, volume.registry.locations());
         ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
     }
     let mut locations = Vec::new();
@@ -165,7 +165,7 @@ fn progress_of(id: &BackendId, counts: &Collected) -> ProgressReport {
 }
 
 fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
-    if request.no_grace { 0 } else { volume.upkeep.read().replication.collect_grace_s }
+    if request.no_grace { 0 } else { volume.runtime_settings.read().replication.collect_grace_s }
 }
 
 /// Runs a local pass, and repeats it if a new restore point has suspended it. Keeping points out

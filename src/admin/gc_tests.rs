@@ -378,7 +378,7 @@ fn fsck_restores_damaged_event_file_from_backend() {
     let registry = Arc::clone(&volume.registry);
     let stop = volume.shutdown.clone();
     let files = EventFiles::new(registry, volume.bridge.clone(), stop, volume.identity.id);
-    files.bring(&volume.log);
+    files.synchronize(&volume.log);
     harm();
     assert!(check(false).unwrap_err().to_string().contains("--repair"));
     assert_eq!(check(true).unwrap().repaired, 1);
@@ -395,7 +395,7 @@ fn status_shows_damage_before_it_is_recorded() {
     let assessor = crate::volume::safety::Assessor::new(&volume);
     let id = "b".parse().unwrap();
     // Nothing is verified again while the queue is paused.
-    volume.registry.fleet().write().set_paused(None, true);
+    volume.registry.backend_table().write().set_paused(None, true);
     assert!(assessor.assess().backends[0].complete);
     volume.registry.distrust(&id).unwrap();
     assert!(!assessor.assess().backends[0].complete);

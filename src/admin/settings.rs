@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::operation::{Context, Operation, Registered, register};
 use super::policy::rules;
-use crate::config::{Config, ConfigError, Settings, Upkeep};
+use crate::config::{Config, ConfigError, RuntimeSettings, Settings};
 use crate::metadata::EventKind;
 use crate::protocol::operations::settings::{
     ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings, SetSettings, VolumeSettings,
@@ -35,7 +35,7 @@ impl Operation for SetSettings {
         }
         // These are read from the file for each request.
         let on_demand = ["backup.folders", "access.http_sources", "access.trust_network"];
-        let is_live = |key: &str| Upkeep::has(key) || on_demand.contains(&key);
+        let is_live = |key: &str| RuntimeSettings::has(key) || on_demand.contains(&key);
         let at_next_mount = values.keys().filter(|key| !is_live(key)).cloned().collect();
         if !values.is_empty() {
             for key in change(volume, &values)? {
@@ -126,13 +126,13 @@ fn settle_recovered(
 /// Returns the volume's policy and its replication and capacity settings.
 fn current(volume: &Volume) -> Result<VolumeSettings> {
     let policy = volume.policy.read().clone();
-    let upkeep = volume.upkeep.read().clone();
+    let runtime_settings = volume.runtime_settings.read().clone();
     // The response has the keys of the two sections.
     Ok(VolumeSettings {
         policy: policy.to_string(),
         values: policy,
-        replication: decode(encode(&upkeep.replication)?)?,
-        capacity: decode(encode(&upkeep.capacity)?)?,
+        replication: decode(encode(&runtime_settings.replication)?)?,
+        capacity: decode(encode(&runtime_settings.capacity)?)?,
     })
 }
 
@@ -140,15 +140,17 @@ fn current(volume: &Volume) -> Result<VolumeSettings> {
 pub(crate) fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>> {
     // Hold the lock until the change is applied, so that concurrent changes leave the file and the
     // running values in agreement.
-    let mut upkeep = volume.upkeep.write();
+    let mut runtime_settings = volume.runtime_settings.write();
     let (config, changed) = Config::set(&volume.dir, values).map_err(|error| match error {
         ConfigError::Io { .. } => failed(error),
         error => usage(error),
     })?;
-    *upkeep = config.upkeep();
+    *runtime_settings = config.runtime_settings();
     let mut applied = Ok(());
-    let grace = offline_grace(&upkeep.replication);
-    volume.replicator.set_times(grace, |options| applied = apply_to_machine(&upkeep, options));
+    let grace = offline_grace(&runtime_settings.replication);
+    volume
+        .replicator
+        .set_times(grace, |options| applied = apply_to_machine(&runtime_settings, options));
     applied.map_err(failed)?;
     Ok(changed)
 }
@@ -162,14 +164,14 @@ mod tests {
 
     #[test]
     fn manual_mode_disables_grace_scrub_and_sampling() {
-        let mut upkeep = Upkeep::default();
+        let mut runtime_settings = RuntimeSettings::default();
         let mut options = MachineOptions::default();
-        apply_to_machine(&upkeep, &mut options).unwrap();
-        assert_eq!(offline_grace(&upkeep.replication), Duration::from_mins(15));
+        apply_to_machine(&runtime_settings, &mut options).unwrap();
+        assert_eq!(offline_grace(&runtime_settings.replication), Duration::from_mins(15));
         assert_eq!((options.sample_contents, options.scrub_period.as_secs()), (64, 30 * 86_400));
-        upkeep.replication.automatic = false;
-        apply_to_machine(&upkeep, &mut options).unwrap();
-        assert_eq!(offline_grace(&upkeep.replication), Duration::MAX);
+        runtime_settings.replication.automatic = false;
+        apply_to_machine(&runtime_settings, &mut options).unwrap();
+        assert_eq!(offline_grace(&runtime_settings.replication), Duration::MAX);
         assert_eq!((options.sample_contents, options.scrub_period), (0, Duration::MAX));
     }
 }

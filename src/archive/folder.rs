@@ -27,13 +27,13 @@ struct BlockLocation {
 
 /// An index of all `*.car` files directly in a directory.
 #[derive(Debug, Default)]
-pub struct Shelf {
+pub struct CarFolder {
     files: Vec<PathBuf>,
     blocks: HashMap<Key, BlockLocation>,
     damaged: Vec<String>,
 }
 
-impl Shelf {
+impl CarFolder {
     /// Reads and hashes every archive once, skipping blocks that do not match their hash. A
     /// truncated or invalid archive is reported as damaged, and the blocks before the damage are
     /// used.
@@ -41,7 +41,7 @@ impl Shelf {
     /// # Errors
     /// `Io`, or `Unusable` if the archives hold more than 2,097,152 blocks.
     pub fn open(folder: &Path, progress: &mut dyn FnMut(u64)) -> Result<Self, ArchiveError> {
-        let mut shelf = Self::default();
+        let mut car_folder = Self::default();
         let mut names = Vec::new();
         for entry in std::fs::read_dir(folder)? {
             let path = entry?.path();
@@ -51,17 +51,17 @@ impl Shelf {
         }
         names.sort();
         for path in names {
-            match shelf.add(&path, progress) {
+            match car_folder.add(&path, progress) {
                 Err(error @ (ArchiveError::Io(_) | ArchiveError::Unusable(_))) => {
                     return Err(error);
                 }
-                Err(error) if shelf.damaged.len() < MAX_DAMAGED_REPORTED => {
-                    shelf.damaged.push(format!("{}: {error}", path.display()));
+                Err(error) if car_folder.damaged.len() < MAX_DAMAGED_REPORTED => {
+                    car_folder.damaged.push(format!("{}: {error}", path.display()));
                 }
                 Ok(()) | Err(_) => {}
             }
         }
-        Ok(shelf)
+        Ok(car_folder)
     }
 
     fn add(&mut self, path: &Path, progress: &mut dyn FnMut(u64)) -> Result<(), ArchiveError> {

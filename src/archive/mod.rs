@@ -34,7 +34,7 @@ pub(crate) use self::destination::create_empty;
 pub use self::error::{ArchiveError, io_error};
 pub(crate) use self::export::export_measured;
 pub use self::export::{ExportReport, Soon, export, export_telling};
-pub use self::folder::Shelf;
+pub use self::folder::CarFolder;
 pub use self::import::{Archive, verify};
 pub(crate) use self::limits::{Allowance, import_warning};
 pub use self::metadata::encode_metadata;
@@ -46,6 +46,9 @@ pub(crate) use self::scan::input::{Decompressed, Interruptible};
 pub(crate) use self::scan::sections::{Roots, Scanner};
 pub(crate) use self::scan::spool::Rereadable;
 pub(crate) use self::tree::{Step, Tree};
+
+// The name under which earlier releases exported this type.
+pub use self::CarFolder as Shelf;
 
 #[cfg(test)]
 mod tests;

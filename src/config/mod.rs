@@ -41,8 +41,11 @@ pub use self::load::Origin;
 pub(crate) use self::load::{MAX_SCHEDULES, Settings};
 pub use self::local_role::{LEAST_CACHE, LocalChange, LocalRole};
 pub use self::memory::MemoryPlan;
-pub use self::runtime_settings::{CapacityConfig, ReplicationConfig, Upkeep};
+pub use self::runtime_settings::{CapacityConfig, ReplicationConfig, RuntimeSettings};
 pub use self::sections::{
     CheckpointConfig, Config, EventsConfig, LogConfig, MountConfig, StoreConfig,
 };
 pub use self::template::TEMPLATE;
+
+// The name under which earlier releases exported this type.
+pub use self::RuntimeSettings as Upkeep;

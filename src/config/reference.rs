@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 use super::keys::{KEYS, Key};
 use super::load::Settings;
-use super::runtime_settings::Upkeep;
+use super::runtime_settings::RuntimeSettings;
 use super::value::Kind;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/reference/configuration.md");
@@ -46,7 +46,7 @@ fn tables() -> String {
         text.push_str("|---|---|---|---|---|\n");
         for key @ Key { section, name, kind, description, .. } in section {
             let default = kind.notation(&defaults[*section][*name]);
-            let is_live = Upkeep::has(&key.full_name())
+            let is_live = RuntimeSettings::has(&key.full_name())
                 || *kind == Kind::Policy
                 || *section == "backup"
                 || *section == "access" && !matches!(*name, "mount_flags" | "former_owner");

@@ -140,14 +140,14 @@ impl Default for CapacityConfig {
 
 /// The settings that can change without a remount: these sections, except for the timeouts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Upkeep {
+pub struct RuntimeSettings {
     /// The `[replication]` section.
     pub replication: ReplicationConfig,
     /// The `[capacity]` section.
     pub capacity: CapacityConfig,
 }
 
-impl Upkeep {
+impl RuntimeSettings {
     /// Returns whether `key`, given as `section.key`, can change without a remount.
     #[must_use]
     pub fn has(key: &str) -> bool {

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::error::ConfigError;
 use super::keys::{KEYS, Key, unknown_key, unknown_section};
 use super::load::Settings;
-use super::runtime_settings::Upkeep;
+use super::runtime_settings::RuntimeSettings;
 use super::sections::Config;
 use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
@@ -101,10 +101,16 @@ impl Config {
         Ok((settings.config, changed))
     }
 
+    /// The released name of [`Self::runtime_settings`].
+    #[must_use]
+    pub fn upkeep(&self) -> RuntimeSettings {
+        self.runtime_settings()
+    }
+
     /// Returns the settings that can change without a remount.
     #[must_use]
-    pub fn upkeep(&self) -> Upkeep {
-        Upkeep { replication: self.replication.clone(), capacity: self.capacity.clone() }
+    pub fn runtime_settings(&self) -> RuntimeSettings {
+        RuntimeSettings { replication: self.replication.clone(), capacity: self.capacity.clone() }
     }
 }
 
@@ -151,7 +157,7 @@ mod tests {
             ],
         );
         let config = config.unwrap();
-        let Upkeep { replication, capacity } = config.upkeep();
+        let RuntimeSettings { replication, capacity } = config.runtime_settings();
         assert_eq!((replication.grace_s, replication.automatic), (60, false));
         assert_eq!(replication.scrub_bytes_per_second.0, 1 << 20);
         assert_eq!(capacity.cost_ceiling, "12");

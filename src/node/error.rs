@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use crate::backends::peer::wire;
-use crate::backends::peer::wire::Said;
+use crate::backends::peer::wire::ErrorBody;
 use crate::backends::{BackendError, ErrorKind};
 
 /// Default value of the `Retry-After` header, in seconds.
@@ -41,7 +41,7 @@ impl IntoResponse for HttpError {
         if status.is_server_error() {
             tracing::warn!(%error, kind = error.kind.as_str(), "a request failed");
         }
-        let body = Said { kind: error.kind.as_str().to_owned(), message: error.message };
+        let body = ErrorBody { kind: error.kind.as_str().to_owned(), message: error.message };
         let mut response = (status, Json(body)).into_response();
         let headers = response.headers_mut();
         if status == StatusCode::UNAUTHORIZED {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::backend::status::BackendState;
-use super::machine::{Candidate, Content, Job, Moment, Places, Standing, forecast};
+use super::machine::{Candidate, Content, Job, Locations, Moment, Standing, forecast};
 use super::policy::Policy;
 use crate::backends::Price;
 use crate::metadata::{ContentRecord, CopyState};
@@ -71,8 +71,8 @@ pub enum Harm {
 #[derive(Debug)]
 pub struct Loss {
     gone: Vec<BackendId>,
-    before: Places,
-    after: Places,
+    before: Locations,
+    after: Locations,
     now: Timestamp,
     proof_age: Duration,
     /// Number of pins examined.
@@ -100,9 +100,9 @@ pub struct Loss {
 }
 
 /// Returns `places` without the lost backends. The local store stays, as an empty disk.
-fn without(places: &Places, gone: &[BackendId]) -> Places {
+fn without(places: &Locations, gone: &[BackendId]) -> Locations {
     let kept = places.all.iter().filter(|place| place.id.is_local() || !gone.contains(&place.id));
-    let mut left = Places::new(kept.cloned().collect());
+    let mut left = Locations::new(kept.cloned().collect());
     (left.moves, left.thrifty) = (places.moves.clone(), places.thrifty);
     left
 }
@@ -368,7 +368,7 @@ mod tests {
     const STATES: [CopyState; 4] =
         [CopyState::Claimed, CopyState::Verified, CopyState::Corrupt, CopyState::Released];
 
-    fn moment(places: &Places) -> Moment<'_> {
+    fn moment(places: &Locations) -> Moment<'_> {
         Moment { places, now: Timestamp::default(), proof_age: Duration::from_hours(24) }
     }
 
@@ -388,7 +388,7 @@ mod tests {
                 domains.iter().enumerate().map(|(n, (d, down))| place(n, *d, *down && n > 0)).collect();
             let policy = Policy { min: limits[0].min(limits[1]), target: limits[0].max(limits[1]), ..Policy::default() };
             let ids: Vec<BackendId> = gone.iter().filter_map(|n| all.get(*n)).map(|p| p.id.clone()).collect();
-            let places = Places::new(all.clone());
+            let places = Locations::new(all.clone());
             let mut loss = Loss::new(&ids, &moment(&places));
             let mut lost = 0;
             let mut uncertain = 0;
@@ -441,7 +441,7 @@ mod tests {
             all[n].settings.tier = Some(tier.to_owned());
         }
         let policy: Policy = "min=1,target=3,level=PROGRESSIVE,tiers=disk:1/ssd:1".parse().unwrap();
-        let places = Places::new(all);
+        let places = Locations::new(all);
         let mut loss = Loss::new(&["b1".parse().unwrap()], &moment(&places));
         let held = [(0, CopyState::Verified), (1, CopyState::Verified), (3, CopyState::Verified)];
         for n in 0..40u8 {
@@ -465,7 +465,7 @@ mod tests {
             prefer: ["b3".parse().unwrap()].into(),
             ..Policy::default()
         };
-        let places = Places::new(all);
+        let places = Locations::new(all);
         let mut loss = Loss::new(&["b1".parse().unwrap()], &moment(&places));
         let held = record(&[(0, CopyState::Verified), (1, CopyState::Verified)], 10);
         for n in 0..2u8 {

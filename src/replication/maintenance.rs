@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::backend::status::BackendState;
 use super::error::{ReplicationError, Result};
-use super::machine::{Ailing, MOST_ANSWERS, Pace, Proven};
+use super::machine::{MOST_ANSWERS, Pace, SurveyCounts, VerificationCounts};
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
 use crate::metadata::{BackendRecord, QueueRecord};
@@ -67,7 +67,7 @@ impl Replicator {
         })?;
         shared.registry.recovered(id, backend);
         self.persist_backend(id)?;
-        self.look_at_all();
+        self.rescan_all();
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Replicator {
                 }
             }
         }
-        self.look_at_all();
+        self.rescan_all();
         Ok(())
     }
 
@@ -98,7 +98,7 @@ impl Replicator {
     pub(super) fn persist_backend(&self, id: &BackendId) -> Result<()> {
         let shared = &self.shared;
         let record: Option<BackendRecord> =
-            shared.registry.fleet().read().get(id).map(|member| member.record.clone());
+            shared.registry.backend_table().read().get(id).map(|member| member.record.clone());
         if record.is_some() {
             shared.namespace.set_backend_record(id, record.as_ref())?;
         }
@@ -125,7 +125,7 @@ impl Replicator {
         if registry.get(id).is_none() {
             self.probe_now(id);
             if registry.get(id).is_some() {
-                self.look_at_all();
+                self.rescan_all();
             }
         }
     }
@@ -192,7 +192,7 @@ impl Replicator {
     }
 
     /// Requests an immediate rescan of all pins and queue rows.
-    pub fn look_at_all(&self) {
+    pub fn rescan_all(&self) {
         self.shared.machine.request_sweep();
         self.shared.request_scan(true);
     }
@@ -201,7 +201,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn proven_at(&self, id: &BackendId) -> Result<Proven> {
+    pub fn proven_at(&self, id: &BackendId) -> Result<VerificationCounts> {
         Ok(self.shared.machine.proven_at(id)?)
     }
 
@@ -209,7 +209,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<()> {
+    pub fn heal(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<()> {
         Ok(self.shared.machine.heal(roots, found)?)
     }
 
@@ -217,7 +217,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<()> {
+    pub fn survey(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<()> {
         Ok(self.shared.machine.survey(roots, found)?)
     }
 
@@ -225,7 +225,7 @@ impl Replicator {
     /// or `None` if a required rate has not been measured yet.
     #[must_use]
     pub fn pace(&self) -> Option<(u64, Duration)> {
-        let paces = self.shared.machine.lanes().lock().paces();
+        let paces = self.shared.machine.queues().lock().paces();
         let specs = self.shared.registry.specs();
         let queues: Vec<Pace> =
             specs.iter().filter_map(|spec| paces.get(&spec.id).copied()).collect();

@@ -44,7 +44,7 @@ impl Replicator {
     /// Fails if the setting cannot be persisted.
     pub fn set_draining(&self, id: &BackendId, draining: bool) -> Result<()> {
         self.shared.namespace.facts.note_draining(id, draining)?;
-        self.shared.registry.fleet().write().set_draining(id, draining);
+        self.shared.registry.backend_table().write().set_draining(id, draining);
         self.persist_backend(id)
     }
 

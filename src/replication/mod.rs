@@ -32,6 +32,7 @@ mod options;
 mod ownership;
 mod policy;
 mod recovery;
+mod released;
 mod replicator;
 mod report;
 mod scrub;
@@ -60,7 +61,7 @@ pub(crate) use self::checkpoint::local_manifests::newest_loadable;
 pub(crate) use self::checkpoint::transfer::is_damage;
 pub use self::error::ReplicationError;
 pub use self::fetch::fetcher::Wanted;
-pub use self::fetch::replica_locations::Whereabouts;
+pub use self::fetch::replica_locations::ReplicaLocations;
 pub(crate) use self::follow::follower::{Follower, Poll, Scope, TreeReader};
 pub(crate) use self::follow::patched::{PatchedFile, PatchedFiles};
 pub(crate) use self::follow::peers::{Peers, Watermark, WorkerCopies};
@@ -124,3 +125,6 @@ pub(crate) use self::send::deadline::Patience;
 #[cfg(test)]
 mod tests;
 pub(crate) use self::alerts::events::MASS_CHANGE;
+
+// The name under which earlier releases exported this type.
+pub use self::ReplicaLocations as Whereabouts;

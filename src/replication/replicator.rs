@@ -13,7 +13,7 @@ use super::backend::registry::Registry;
 use super::error::Result;
 use super::fetch::contents;
 use super::fetch::fetcher::{Fetcher, Wanted};
-use super::fetch::replica_locations::Whereabouts;
+use super::fetch::replica_locations::ReplicaLocations;
 use super::machine::{LevelProgress, Machine, MachineOptions, Outcome};
 use super::options::ReplicatorOptions;
 use super::policy::book::PolicyBook;
@@ -162,7 +162,7 @@ impl Replicator {
     pub fn wants_copies(&self, policy: &Policy) -> bool {
         let registry = &self.shared.registry;
         let beyond = policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
-        (beyond || !registry.places().complete.is_empty()) && !registry.is_empty()
+        (beyond || !registry.locations().complete.is_empty()) && !registry.is_empty()
     }
 
     /// Submits pins that were just committed with queue rows. They are planned together at the
@@ -253,7 +253,7 @@ impl Replicator {
 
     /// Returns whether a new upload may have to wait for long at some backend.
     pub(crate) fn is_backlogged(&self) -> bool {
-        let paces = self.shared.machine.lanes().lock().paces();
+        let paces = self.shared.machine.queues().lock().paces();
         paces.iter().any(|(id, pace)| !id.is_local() && pace.is_backlogged())
     }
 
@@ -285,7 +285,7 @@ impl Replicator {
         let times = shared.machine.options();
         let patience = times.retry_interval * 2 + times.backoff.0 * 3;
         // Do not wait if the user has paused replication.
-        let paused = shared.registry.fleet().read().is_paused();
+        let paused = shared.registry.backend_table().read().is_paused();
         let patience = if paused { Duration::ZERO } else { patience };
         loop {
             self.flush_batches();
@@ -317,7 +317,7 @@ impl Replicator {
     /// Ends the long `gather=` delays. A caller that waits for the whole queue repeats this.
     pub(crate) fn flush_batches(&self) {
         let now = self.shared.clock.now();
-        let is_holding = self.shared.machine.lanes().lock().flush(now);
+        let is_holding = self.shared.machine.queues().lock().flush(now);
         if is_holding {
             self.shared.wake_workers();
         }
@@ -342,7 +342,7 @@ impl Replicator {
     /// Like [`Replicator::fetch`], for a block of the content at `root`. As after a read of the file, a
     /// replica that fails is then verified.
     pub(crate) fn fetch_of(&self, root: &Cid, id: &Cid) -> Result<Bytes> {
-        let whereabouts = self.shared.whereabouts(root)?;
+        let whereabouts = self.shared.replica_locations(root)?;
         self.shared.fetcher.wanted(&Wanted { whereabouts, ..Wanted::new(*id) })
     }
 
@@ -356,9 +356,10 @@ impl Replicator {
         match shared.fetcher.block(id) {
             // The writer may still be uploading this content. With its whereabouts, the fetch waits.
             Err(_) if shared.registry.is_following() && shared.namespace.content(id)?.is_some() => {
-                shared
-                    .fetcher
-                    .wanted(&Wanted { whereabouts: shared.whereabouts(id)?, ..Wanted::new(*id) })
+                shared.fetcher.wanted(&Wanted {
+                    whereabouts: shared.replica_locations(id)?,
+                    ..Wanted::new(*id)
+                })
             }
             result => result,
         }
@@ -385,11 +386,14 @@ impl Replicator {
     ///
     /// # Errors
     /// Returns `NoGoodCopy` with each backend's failure.
-    pub fn bring(&self, wanted: Wanted) -> impl Future<Output = Result<Bytes>> + Send + use<> {
-        Arc::clone(&self.shared.fetcher).bring(wanted)
+    pub fn fetch_block(
+        &self,
+        wanted: Wanted,
+    ) -> impl Future<Output = Result<Bytes>> + Send + use<> {
+        Arc::clone(&self.shared.fetcher).fetch_block(wanted)
     }
 
-    /// Like [`Replicator::bring`], but also ends when [`Replicator::downloaded`] has the block.
+    /// Like [`Replicator::fetch_block`], but also ends when [`Replicator::downloaded`] has the block.
     pub(crate) fn await_readable(
         &self,
         wanted: Wanted,
@@ -415,8 +419,8 @@ impl Replicator {
     }
 
     /// Returns whether any download is in flight.
-    pub(crate) fn is_bringing(&self) -> bool {
-        self.shared.fetcher.is_bringing()
+    pub(crate) fn is_downloading(&self) -> bool {
+        self.shared.fetcher.is_downloading()
     }
 
     /// See [`Fetcher::is_cut_off`].
@@ -428,8 +432,8 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts> {
-        self.shared.whereabouts(root)
+    pub fn replica_locations(&self, root: &Cid) -> Result<ReplicaLocations> {
+        self.shared.replica_locations(root)
     }
 
     /// Downloads every block of the given pins into the local store. Returns the number of blocks.
@@ -465,7 +469,7 @@ impl Replicator {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn replan(&self) -> Result<u64> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let moment = self.shared.machine.moment(&places);
         let count = self.shared.namespace.update_all_contents(&mut |root, record, row| {
             self.shared.machine.settle(root, record, row, &moment, None);
@@ -482,7 +486,7 @@ impl Replicator {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn plan_recovered(&self) -> Result<u64> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let moment = self.shared.machine.moment(&places);
         Ok(self.shared.namespace.update_loaded_contents(&mut |root, record, row| {
             self.shared.machine.settle(root, record, row, &moment, None);

@@ -9,7 +9,7 @@ use super::backend::calls::BackendCalls;
 use super::backend::registry::Registry;
 use super::error::ReplicationError;
 use super::fetch::fetcher::Fetcher;
-use super::fetch::replica_locations::Whereabouts;
+use super::fetch::replica_locations::ReplicaLocations;
 use super::machine::{Holds, Machine, Outcome, judge};
 use super::notifier::{Notifier, WorkerNotifiers};
 use super::options::ReplicatorOptions;
@@ -77,7 +77,7 @@ impl Shared {
     ) -> Self {
         let machine = Machine::new(
             Arc::clone(&namespace),
-            Arc::clone(registry.fleet()),
+            Arc::clone(registry.backend_table()),
             Arc::clone(&clock),
             options.machine.clone(),
             Arc::clone(&policies),
@@ -140,30 +140,30 @@ impl Shared {
 
     /// Wakes the workers of each backend queue that has work ready.
     pub fn wake_workers(&self) {
-        let ready = self.machine.lanes().lock().ready(self.clock.now());
+        let ready = self.machine.queues().lock().ready(self.clock.now());
         self.workers.notify(&ready);
     }
 
     /// Requests a scan of the queue rows. `hurry` cancels all backoffs.
     pub fn request_scan(&self, hurry: bool) {
-        self.machine.lanes().lock().request_scan(hurry);
+        self.machine.queues().lock().request_scan(hurry);
         self.scheduler.notify();
     }
 
     /// Returns whether no planning, upload or scan is in progress.
     pub fn is_idle(&self) -> bool {
-        self.machine.lanes().lock().is_idle() && self.machine.is_swept()
+        self.machine.queues().lock().is_idle() && self.machine.is_swept()
     }
 
     pub fn judge(&self, policy: &Policy, copies: &[CopyRecord]) -> PinState {
-        let held = self.registry.places().held(copies, policy.distinct).len();
+        let held = self.registry.locations().held(copies, policy.distinct).len();
         judge(policy.min, policy.target, policy.max, held)
     }
 
     /// Returns the replica locations of the pin `root`, using one metadata lookup.
-    pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts, ReplicationError> {
+    pub fn replica_locations(&self, root: &Cid) -> Result<ReplicaLocations, ReplicationError> {
         let Some(record) = self.namespace.content(root)? else {
-            return Ok(Whereabouts::default());
+            return Ok(ReplicaLocations::default());
         };
         let elsewhere = record.good_copies().filter(|copy| !copy.backend.is_local());
         let copies = elsewhere.map(|copy| {
@@ -173,9 +173,9 @@ impl Shared {
         });
         let strategy = self.policies.of(&record.policies).strategy;
         if self.registry.is_following() && !record.is_elsewhere() {
-            return Ok(Whereabouts::uploading(*root, strategy));
+            return Ok(ReplicaLocations::uploading(*root, strategy));
         }
-        Ok(Whereabouts::new(*root, copies.collect(), strategy))
+        Ok(ReplicaLocations::new(*root, copies.collect(), strategy))
     }
 
     /// Records the outcomes of pins at one location and wakes their waiters.

@@ -42,7 +42,7 @@ pub(crate) use self::os::closed_directory::{Reopened, is_closed};
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub(crate) use self::os::direct_io::write_direct;
 pub(crate) use self::os::directory::{Directory, descriptor_path, is_replaceable, open_entry};
-pub use self::os::disk_space::Room;
+pub use self::os::disk_space::DiskSpace;
 pub(crate) use self::os::disk_space::free_inodes;
 pub(crate) use self::os::encryption::{encryption_of, has_fscrypt};
 pub(crate) use self::os::heap::trim_heap;
@@ -69,6 +69,9 @@ pub(crate) use self::token_bucket::TokenBucket;
 pub(crate) use self::transfer_window::{TransferWindow, WindowSlot};
 pub(crate) use self::worker::{Next, Schedule, Worker};
 pub use self::writeback::{Streamed, Writeback};
+
+// The name under which earlier releases exported this type.
+pub use self::DiskSpace as Room;
 
 /// The seed of a randomised unit test: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.
 #[cfg(test)]

@@ -20,7 +20,7 @@ use rustix::fs::{Advice, CWD, FallocateFlags, RenameFlags, SeekFrom, XattrFlags}
 use rustix::io::Errno;
 
 use super::staging::page_map::PAGE;
-use crate::runtime::{Room, Writeback};
+use crate::runtime::{DiskSpace, Writeback};
 
 /// The extended attribute that holds [`DiskFile::tag`].
 const TAG: &str = "user.cairn.tag";
@@ -58,7 +58,7 @@ pub(crate) trait Disk: Send + Sync + Debug + 'static {
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Lists a directory, skipping names that are not UTF-8. The store creates no such names.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
-    fn space(&self, path: &Path) -> io::Result<Room>;
+    fn space(&self, path: &Path) -> io::Result<DiskSpace>;
 }
 
 /// One open file. All offsets are absolute; there is no cursor.
@@ -141,8 +141,8 @@ impl Disk for RealDisk {
         Ok(names)
     }
 
-    fn space(&self, path: &Path) -> io::Result<Room> {
-        Ok(Room::at(path)?)
+    fn space(&self, path: &Path) -> io::Result<DiskSpace> {
+        Ok(DiskSpace::at(path)?)
     }
 }
 

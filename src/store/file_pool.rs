@@ -21,7 +21,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile, FileStat, OpenMode, RealDisk};
-use crate::runtime::{Room, descriptor_share};
+use crate::runtime::{DiskSpace, descriptor_share};
 
 /// Upper bound on pooled descriptors, however high the process limit is.
 const MAX_OPEN_FILES: usize = 4096;
@@ -175,7 +175,7 @@ impl Disk for PooledDisk {
         self.inner.list(path)
     }
 
-    fn space(&self, path: &Path) -> io::Result<Room> {
+    fn space(&self, path: &Path) -> io::Result<DiskSpace> {
         self.inner.space(path)
     }
 }

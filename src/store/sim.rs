@@ -10,7 +10,7 @@ use std::thread::ThreadId;
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile, FileStat, OpenMode};
-use crate::runtime::Room;
+use crate::runtime::DiskSpace;
 
 /// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
@@ -299,8 +299,8 @@ impl Disk for SimDisk {
         Ok(names)
     }
 
-    fn space(&self, _: &Path) -> io::Result<Room> {
-        Ok(Room { capacity: 1 << 40, available: 1 << 39 })
+    fn space(&self, _: &Path) -> io::Result<DiskSpace> {
+        Ok(DiskSpace { capacity: 1 << 40, available: 1 << 39 })
     }
 }
 

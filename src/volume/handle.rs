@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use super::identity::{Identity, Lock};
 use super::schedule_log::ScheduleLog;
 use super::settings::active_hooks::ActiveHooks;
-use crate::config::{Config, MemoryPlan, RestorePointsConfig, Upkeep};
+use crate::config::{Config, MemoryPlan, RestorePointsConfig, RuntimeSettings};
 use crate::metadata::{EventKind, EventLog, History, Namespace, PathFinder};
 use crate::replication::{
     BackendCollector, Checkpointer, Events, Evictor, Follower, Policy, Registry, Replicator,
@@ -26,7 +26,7 @@ pub struct Volume {
     /// The configuration at the time the volume was opened.
     pub(crate) config: Config,
     /// Current values of the settings that can change without a remount.
-    pub(crate) upkeep: Arc<RwLock<Upkeep>>,
+    pub(crate) runtime_settings: Arc<RwLock<RuntimeSettings>>,
     pub(crate) hooks: Arc<ActiveHooks>,
     pub(crate) restore_points: RestorePointsConfig,
     pub(crate) schedule_log: Arc<ScheduleLog>,

@@ -148,7 +148,7 @@ impl Volume {
             dir: dir.to_owned(),
             identity,
             hooks: Arc::new(ActiveHooks::new(config.hooks.clone())),
-            upkeep: Arc::new(RwLock::new(config.upkeep())),
+            runtime_settings: Arc::new(RwLock::new(config.runtime_settings())),
             policy: RwLock::new(config.policy()),
             config,
             restore_points,

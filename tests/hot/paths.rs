@@ -12,7 +12,7 @@ use cairnfs::metadata::{
     NewNode, PinState, VerifyMethod,
 };
 use cairnfs::replication::Policy;
-use cairnfs::replication::machine::{Content, Facts, Fleet, Moment, plan};
+use cairnfs::replication::machine::{BackendTable, Content, Facts, Moment, plan};
 use cairnfs::store::{LocalStore, MemoryIndex, StoreOptions};
 use cairnfs::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, cid};
 use tempfile::TempDir;
@@ -168,15 +168,15 @@ fn read_rows() -> Work {
 }
 
 fn plans() -> Work {
-    let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
     for n in 0..20 {
         let domain = format!("disk-{n}");
         let facts = Facts { kind: "sim".into(), domain, durable: true, read_only: false };
         let (settings, row) = Default::default();
-        fleet.add(backend(n), String::new(), settings, row, NOW);
-        fleet.opened(&backend(n), facts, NOW);
+        backend_table.add(backend(n), String::new(), settings, row, NOW);
+        backend_table.opened(&backend(n), facts, NOW);
     }
-    let places = fleet.places();
+    let places = backend_table.locations();
     let policy = "min=2,target=3,max=5".parse::<Policy>().unwrap();
     let contents: Vec<_> = (0..5000).map(content).collect();
     Box::new(move || {

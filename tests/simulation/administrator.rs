@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairnfs::backends::{Micros, PlaceSettings, Price, Scrub, Usage};
 use cairnfs::metadata::{BackendRecord, CopyRecord, CopyState, MoveKind, MoveRecord, VerifyMethod};
-use cairnfs::replication::machine::{Fleet, Job, Outcome, Standing, Task};
+use cairnfs::replication::machine::{BackendTable, Job, Outcome, Standing, Task};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid, Timestamp};
 
@@ -26,12 +26,12 @@ impl World {
         match what {
             0..8 => {
                 self.note(format!("{id} read-only: {on}"));
-                self.fleet.write().set_read_only(&id, on, now);
+                self.backend_table.write().set_read_only(&id, on, now);
             }
             8..14 if self.places[place].up => {
                 self.note(format!("{id} recovered by hand"));
                 let facts = facts(&self.places[place]);
-                self.fleet.write().recovered(&id, facts, now);
+                self.backend_table.write().recovered(&id, facts, now);
             }
             14..22 if place != other => {
                 self.note(format!("copies move from {id} to {to}"));
@@ -44,7 +44,7 @@ impl World {
             28..40 => {
                 let one = (what < 38).then_some(&id);
                 self.note(format!("{} held: {on}", one.map_or("all", |id| id.as_str())));
-                self.fleet.write().set_paused(one, on);
+                self.backend_table.write().set_paused(one, on);
                 self.machine.pauses_changed();
             }
             40..48 => {
@@ -90,14 +90,14 @@ impl World {
         if cut {
             self.crash();
         } else {
-            self.fleet.write().remove(&id);
+            self.backend_table.write().remove(&id);
             self.clear(&id);
         }
         self.check();
     }
 
     fn has_last_copies(&self, id: &BackendId) -> bool {
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let proven = |copy: &CopyRecord| match places.standing(copy) {
             Some((number, Standing::Good)) => copy.is_proven() && places.all[number].readable,
             _ => false,
@@ -123,9 +123,9 @@ impl World {
         // Old replicas count only after they are read back or uploaded again: see `check`.
         (joined.away_at, joined.doubted_at) = (self.now, self.now);
         let now = self.clock.now();
-        join(&mut self.fleet.write(), &self.places[place], BackendRecord::default(), now);
+        join(&mut self.backend_table.write(), &self.places[place], BackendRecord::default(), now);
         let at = &self.places[place];
-        self.machine.lanes().lock().limit(&at.id, &settings(at), now);
+        self.machine.queues().lock().limit(&at.id, &settings(at), now);
         self.plan_anew();
     }
 
@@ -139,7 +139,7 @@ impl World {
 
     fn plan_anew(&mut self) {
         self.machine.request_sweep();
-        self.machine.lanes().lock().request_scan(true);
+        self.machine.queues().lock().request_scan(true);
     }
 
     /// Completes a task whose backend has been removed. It either fails or reports a late success.
@@ -177,13 +177,13 @@ impl World {
     pub fn release_all(&mut self) {
         let ids: Vec<_> = self.places.iter().skip(1).map(|place| place.id.clone()).collect();
         let now = self.clock.now();
-        let mut fleet = self.fleet.write();
+        let mut backend_table = self.backend_table.write();
         for id in &ids {
-            fleet.set_read_only(id, false, now);
-            fleet.set_paused(Some(id), false);
+            backend_table.set_read_only(id, false, now);
+            backend_table.set_paused(Some(id), false);
         }
-        fleet.set_paused(None, false);
-        drop(fleet);
+        backend_table.set_paused(None, false);
+        drop(backend_table);
         self.machine.pauses_changed();
     }
 
@@ -212,8 +212,8 @@ impl World {
     }
 
     pub fn is_read_only(&self, place: usize) -> bool {
-        let fleet = self.fleet.read();
-        fleet.get(&self.places[place].id).is_some_and(|member| member.record.read_only)
+        let backend_table = self.backend_table.read();
+        backend_table.get(&self.places[place].id).is_some_and(|member| member.record.read_only)
     }
 }
 
@@ -231,9 +231,14 @@ pub fn settings(place: &Location) -> PlaceSettings {
 }
 
 /// Registers a backend in the backend table.
-pub fn join(fleet: &mut Fleet, place: &Location, record: BackendRecord, now: Timestamp) {
-    fleet.add(place.id.clone(), String::new(), settings(place), record, now);
+pub fn join(
+    backend_table: &mut BackendTable,
+    place: &Location,
+    record: BackendRecord,
+    now: Timestamp,
+) {
+    backend_table.add(place.id.clone(), String::new(), settings(place), record, now);
     if place.up {
-        fleet.opened(&place.id, facts(place), now);
+        backend_table.opened(&place.id, facts(place), now);
     }
 }

@@ -15,11 +15,11 @@ impl World {
         let here: Vec<Cid> = self.places[0].truth.keys().copied().collect();
         for root in here {
             let Some(record) = self.content(&root) else { continue };
-            if self.machine.lanes().lock().is_busy(&root) || self.random.bool() {
+            if self.machine.queues().lock().is_busy(&root) || self.random.bool() {
                 continue;
             }
             let confirmed = self.confirmed(0, &root);
-            let places = self.machine.places();
+            let places = self.machine.locations();
             let policy = self.machine.policy_of(&record);
             let content = Content { root: &root, record: &record, policy: &policy };
             if content.may_evict(Some(&confirmed), &self.machine.moment(&places)) {

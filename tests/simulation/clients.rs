@@ -4,7 +4,7 @@ use cairnfs::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, NewNode, PinState, VerifyMethod,
 };
 use cairnfs::replication::machine::{
-    Decision, DomainSet, LevelProgress, Places, Requirement, Waiter, is_aged,
+    Decision, DomainSet, LevelProgress, Locations, Requirement, Waiter, is_aged,
 };
 use cairnfs::replication::{Level, OnDegraded, Policy};
 use cairnfs::runtime::Clock;
@@ -100,7 +100,7 @@ impl World {
         };
         self.contents.insert(root, known);
         if policy.level != Level::LocalDurability {
-            self.machine.lanes().lock().hurry(&root);
+            self.machine.queues().lock().hurry(&root);
         }
         self.machine.ask_for(&[root]);
         self.note(format!("write {} {policy}", short(&root)));
@@ -153,7 +153,7 @@ impl World {
 
     /// Acknowledges every write that has reached its durability level.
     pub fn acknowledge(&mut self) {
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let mut acked = Vec::new();
         let age = self.machine.options().dedup_proof;
         let now = self.clock.now();
@@ -187,7 +187,12 @@ impl World {
     }
 
     /// Returns the number of failure domains that could hold a replica counting towards the level.
-    fn possible_copies(&self, record: &ContentRecord, policy: &Policy, places: &Places) -> usize {
+    fn possible_copies(
+        &self,
+        record: &ContentRecord,
+        policy: &Policy,
+        places: &Locations,
+    ) -> usize {
         let held = places.held(&record.copies, policy.distinct);
         if policy.level != Level::Tiered {
             return places.configured(&held, policy);

@@ -29,7 +29,7 @@ impl World {
                 let up = !self.places[place].up;
                 self.places[place].up = up;
                 self.places[place].away_at = self.now;
-                if up && self.machine.places().get(&id).is_some_and(|known| known.given_up) {
+                if up && self.machine.locations().get(&id).is_some_and(|known| known.given_up) {
                     self.places[place].doubted_at = self.now;
                 }
                 self.note(format!("{id} is {}", if up { "back" } else { "away" }));
@@ -81,7 +81,7 @@ impl World {
             80..84 => {
                 let draining = self.random.bool();
                 self.note(format!("{id} draining: {draining}"));
-                self.fleet.write().set_draining(&id, draining);
+                self.backend_table.write().set_draining(&id, draining);
             }
             84..88 => self.jump(),
             88..92 => self.change_policy(),
@@ -137,7 +137,7 @@ impl World {
         }
         let ids: Vec<_> = self.places.iter().skip(1).map(|place| place.id.clone()).collect();
         for id in ids {
-            self.fleet.write().set_draining(&id, false);
+            self.backend_table.write().set_draining(&id, false);
         }
         if self.administrator.is_some() {
             self.release_all();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use cairnfs::metadata::ContentRecord;
-use cairnfs::replication::machine::{Content, LetGo};
+use cairnfs::replication::machine::{Content, DeletionCheck};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid};
 
@@ -49,7 +49,7 @@ impl World {
     /// `id`, and the pins whose replica at `id` was released.
     fn mark(&self, id: &BackendId) -> (Marks, Marks, Vec<Cid>) {
         let in_hand: BTreeSet<Cid> =
-            self.machine.lanes().lock().all_in_hand().into_iter().collect();
+            self.machine.queues().lock().all_in_hand().into_iter().collect();
         let mut marks = Marks::new();
         let mut spared = Marks::new();
         let mut given_up = Vec::new();
@@ -151,12 +151,12 @@ impl World {
             }
             if let Block::Root(root) = &block {
                 match self.machine.let_go(root, id).unwrap() {
-                    LetGo::Wanted => {
+                    DeletionCheck::Wanted => {
                         marks.extend(blocks(root));
                         continue;
                     }
-                    LetGo::Changed => self.save(),
-                    LetGo::Gone => {}
+                    DeletionCheck::Changed => self.save(),
+                    DeletionCheck::Gone => {}
                 }
             }
             self.places[place].set(block, None);
@@ -171,7 +171,7 @@ impl World {
         let Some(record) = self.content(root) else { return false };
         let policy = self.machine.policy_of(&record);
         let confirmed = self.confirmed(place, root);
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let content = Content { root, record: &record, policy: &policy };
         let id = &self.places[place].id;
         let moment = self.machine.moment(&places);

@@ -45,7 +45,7 @@ impl World {
             }
         }
         let late = u64::try_from(GRACE.as_millis()).unwrap() + HOUR;
-        let known = self.machine.places();
+        let known = self.machine.locations();
         for place in self.places.iter().filter(|place| !place.up) {
             let counts = known.get(&place.id).is_some_and(|known| !known.given_up);
             if counts && self.now - place.away_at > late {
@@ -53,7 +53,7 @@ impl World {
             }
         }
         self.check_doubts();
-        if self.machine.lanes().lock().len() > 8192 * self.places.len() {
+        if self.machine.queues().lock().len() > 8192 * self.places.len() {
             self.fail("the window of the queue has no bound");
         }
     }
@@ -61,7 +61,7 @@ impl World {
     /// Checks that after a backend's replicas were written off, each one counts again only once it
     /// has been read back or uploaded again.
     fn check_doubts(&self) {
-        let known = self.machine.places();
+        let known = self.machine.locations();
         let lately = |place: &&Location| {
             place.up
                 && !place.audits
@@ -99,7 +99,7 @@ impl World {
     /// intact.
     fn is_well(&self, root: &Cid, acked: usize) -> bool {
         let Some(record) = self.content(root) else { return false };
-        self.machine.places().copies(&record, &self.policy(&record)) >= acked
+        self.machine.locations().copies(&record, &self.policy(&record)) >= acked
             && record.good_copies().filter(|copy| !self.is_cached(copy)).all(|copy| {
                 self.places.iter().any(|place| place.id == copy.backend && place.is_good(root))
             })
@@ -129,7 +129,7 @@ impl World {
         let held = if deleted {
             self.possible(&record, &policy)
         } else {
-            self.machine.places().copies(&record, &policy)
+            self.machine.locations().copies(&record, &policy)
         };
         let min = usize::from(known.policy.min).min(held);
         if domains.len() < min {
@@ -178,9 +178,9 @@ impl World {
         members.for_each(|place| self.check_whole(place));
         self.check_copy_counts();
         if let Some(left) = self.machine.moves().first() {
-            let fleet = self.fleet.read();
-            let moving: Vec<Cid> = fleet.moves().contents().copied().collect();
-            drop(fleet);
+            let backend_table = self.backend_table.read();
+            let moving: Vec<Cid> = backend_table.moves().contents().copied().collect();
+            drop(backend_table);
             let plans = moving.iter().map(|root| {
                 let record = self.content(root);
                 let policy = record.as_ref().map(|record| self.policy(record).to_string());
@@ -207,7 +207,7 @@ impl World {
         let policy = self.policy(record);
         let wanted = usize::from(policy.target).min(self.possible(record, &policy));
         let plan = self.plan_of(root);
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let copies = places.copies(record, &policy);
         // A replica that its tier no longer needs is kept while nothing can replace it.
         let stays = matches!(plan, Plan::Stuck(_)) && !policy.tiers.is_empty();
@@ -236,7 +236,7 @@ impl World {
 
     /// Checks that no tier is short of a replica that one of its backends could hold.
     fn check_tiers(&self, root: &Cid, record: &ContentRecord, policy: &Policy) {
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let held = places.held(&record.copies, policy.distinct);
         for rule in policy.tiers.iter().filter(|rule| self.is_wanted(rule, record)) {
             let of_tier =
@@ -278,7 +278,7 @@ impl World {
 
     /// Checks the replica counters against a scan of all pins.
     pub fn check_copy_counts(&mut self) {
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let now = (self.engine.commits(), Arc::clone(&places));
         // Skip the scan if neither the metadata nor the locations have changed.
         if let Some((commits, known)) = &self.counted
@@ -310,13 +310,13 @@ impl World {
 
     pub fn plan_of(&self, root: &Cid) -> Plan {
         let record = self.content(root).unwrap();
-        let places = self.machine.places();
+        let places = self.machine.locations();
         self.machine.plan(root, &record, &self.machine.moment(&places)).plan
     }
 
     /// Returns the number of failure domains that could currently hold a replica.
     fn possible(&self, record: &ContentRecord, policy: &Policy) -> usize {
-        let places = self.machine.places();
+        let places = self.machine.locations();
         if policy.tiers.is_empty() {
             return places.configured(&places.held(&record.copies, Domain::Device), policy);
         }

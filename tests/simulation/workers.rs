@@ -49,7 +49,7 @@ impl World {
     fn tell(&mut self, place: usize, kind: ErrorKind) -> Outcome {
         let id = self.places[place].id.clone();
         let now = self.clock.now();
-        self.fleet.write().failed(&id, &error(kind), now);
+        self.backend_table.write().failed(&id, &error(kind), now);
         Outcome::Failed(format!("{kind:?}"))
     }
 
@@ -92,7 +92,7 @@ impl World {
         self.places[place].stored.insert(root, now);
         let id = self.places[place].id.clone();
         let now = self.clock.now();
-        self.fleet.write().reached(&id, now);
+        self.backend_table.write().reached(&id, now);
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     }
 
@@ -130,7 +130,7 @@ impl World {
             self.tell(place, if refused { ErrorKind::Timeout } else { ErrorKind::Unavailable });
             let id = self.places[place].id.clone();
             let now = self.clock.now();
-            self.fleet.write().unread(&id, now);
+            self.backend_table.write().unread(&id, now);
             return None;
         }
         if place == 0 && !self.places[0].is_good(root) && !self.has_source(root, 0, false) {
@@ -159,7 +159,7 @@ impl World {
     /// present.
     pub fn confirmed(&mut self, place: usize, root: &Cid) -> Vec<BackendId> {
         let Some(record) = self.content(root) else { return Vec::new() };
-        let places = self.machine.places();
+        let places = self.machine.locations();
         let policy = self.machine.policy_of(&record);
         let content = Content { root, record: &record, policy: &policy };
         let own = self.places[place].id.clone();

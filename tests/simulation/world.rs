@@ -16,7 +16,7 @@ use cairnfs::metadata::{
 };
 use cairnfs::replication::Policy;
 use cairnfs::replication::machine::{
-    Facts, Fleet, Job, Machine, MachineOptions, Outcome, Places, Taken, Task, since,
+    BackendTable, Facts, Job, Locations, Machine, MachineOptions, Outcome, Taken, Task, since,
 };
 use cairnfs::runtime::{Clock, ManualClock};
 use cairnfs::types::{BackendId, Cid, Ino, Name, Timestamp};
@@ -66,7 +66,7 @@ pub struct World {
     pub engine: Arc<MemoryEngine>,
     saved: MemoryState,
     pub namespace: Arc<Namespace>,
-    pub fleet: Arc<RwLock<Fleet>>,
+    pub backend_table: Arc<RwLock<BackendTable>>,
     pub machine: Machine,
     pub places: Vec<Location>,
     pub contents: BTreeMap<Cid, TrackedContent>,
@@ -86,7 +86,7 @@ pub struct World {
     /// Whether the local store is a cache, whose copies are evictable and do not count as replicas.
     pub cache: bool,
     /// Commit count and locations at the last check of the replica counters.
-    pub counted: Option<(u64, Arc<Places>)>,
+    pub counted: Option<(u64, Arc<Locations>)>,
     decoded: RefCell<BTreeMap<Cid, (Vec<u8>, Rc<ContentRecord>)>>,
 }
 
@@ -116,7 +116,7 @@ impl World {
         }
         let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
         let engine = Arc::new(MemoryEngine::default());
-        let (namespace, fleet, machine) = open(&engine, &clock, (&places, cache), seed);
+        let (namespace, backend_table, machine) = open(&engine, &clock, (&places, cache), seed);
         let saved = engine.state();
         Self {
             seed,
@@ -126,7 +126,7 @@ impl World {
             engine,
             saved,
             namespace,
-            fleet,
+            backend_table,
             machine,
             places,
             contents: BTreeMap::new(),
@@ -241,19 +241,19 @@ impl World {
     /// Probes every backend for reachability and free space.
     fn probe(&mut self) {
         let now = self.clock.now();
-        let mut fleet = self.fleet.write();
+        let mut backend_table = self.backend_table.write();
         for (number, place) in self.places.iter().enumerate().skip(1) {
             if place.up {
                 // Reopen a closed backend, as the daemon does.
-                fleet.opened(&place.id, facts(place), now);
+                backend_table.opened(&place.id, facts(place), now);
                 if self.administrator.is_some() {
-                    fleet.set_usage(&place.id, self.usage(number));
+                    backend_table.set_usage(&place.id, self.usage(number));
                 }
                 if place.full {
-                    fleet.failed(&place.id, &error(ErrorKind::Full), now);
+                    backend_table.failed(&place.id, &error(ErrorKind::Full), now);
                 }
             } else {
-                fleet.failed(&place.id, &error(ErrorKind::Unavailable), now);
+                backend_table.failed(&place.id, &error(ErrorKind::Unavailable), now);
             }
         }
     }
@@ -427,9 +427,9 @@ impl World {
         // Pins that were not durable may have left blocks at any location.
         let lost = self.contents.extract_if(.., |_, known| !known.durable);
         self.removed.extend(lost.map(|(root, known)| (root, known.losses)));
-        let (namespace, fleet, machine) =
+        let (namespace, backend_table, machine) =
             open(&self.engine, &self.clock, (&self.places, self.cache), self.random.u64(..));
-        (self.namespace, self.fleet, self.machine) = (namespace, fleet, machine);
+        (self.namespace, self.backend_table, self.machine) = (namespace, backend_table, machine);
         // An unrecorded replica counts as lost until it is rediscovered.
         let left: BTreeSet<(Cid, BackendId)> = self.known_copies().into_iter().collect();
         for (root, _) in known.iter().filter(|copy| !left.contains(copy)) {
@@ -475,19 +475,19 @@ fn open(
     clock: &Arc<ManualClock>,
     (places, cache): (&[Location], bool),
     seed: u64,
-) -> (Arc<Namespace>, Arc<RwLock<Fleet>>, Machine) {
+) -> (Arc<Namespace>, Arc<RwLock<BackendTable>>, Machine) {
     let engine = Arc::clone(engine) as Arc<dyn Engine>;
     let now = clock.now();
     let namespace = Arc::new(Namespace::open(engine, now).unwrap());
     let mut known: BTreeMap<BackendId, BackendRecord> =
         namespace.backend_records().unwrap().into_iter().collect();
-    let mut fleet = Fleet::new("here".into(), GRACE);
-    fleet.set_local_cache(cache);
-    fleet.set_newest_proofs(namespace.stats().newest);
+    let mut backend_table = BackendTable::new("here".into(), GRACE);
+    backend_table.set_local_cache(cache);
+    backend_table.set_newest_proofs(namespace.stats().newest);
     for place in places.iter().skip(1).filter(|place| place.member) {
-        join(&mut fleet, place, known.remove(&place.id).unwrap_or_default(), now);
+        join(&mut backend_table, place, known.remove(&place.id).unwrap_or_default(), now);
     }
-    let fleet = Arc::new(RwLock::new(fleet));
+    let backend_table = Arc::new(RwLock::new(backend_table));
     let options = MachineOptions {
         proof_age: Duration::from_hours(24),
         scrub_period: SCRUB,
@@ -501,10 +501,10 @@ fn open(
     let clock = Arc::clone(clock) as Arc<dyn Clock>;
     let book = policies::book();
     let names = Arc::clone(&namespace);
-    let machine = Machine::new(names, Arc::clone(&fleet), clock, options, book);
+    let machine = Machine::new(names, Arc::clone(&backend_table), clock, options, book);
     for place in places {
-        machine.lanes().lock().limit(&place.id, &settings(place), now);
+        machine.queues().lock().limit(&place.id, &settings(place), now);
     }
     machine.load_moves().unwrap();
-    (namespace, fleet, machine)
+    (namespace, backend_table, machine)
 }

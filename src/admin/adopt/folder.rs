@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::io::Errno;
 
-use crate::runtime::{Directory, Room, rename_new};
+use crate::runtime::{Directory, DiskSpace, rename_new};
 use crate::types::{Name, Suggestion};
 
 /// The free space that a move needs beside its largest file, for metadata and the store's reserves.
@@ -22,7 +22,7 @@ const NOTICE: &str = "README.txt";
 /// Returns how many bytes may exist twice on the filesystem of `path`. Other programs keep the
 /// other half of its free space.
 pub(crate) fn spare_bytes(path: &Path) -> io::Result<u64> {
-    Ok(Room::at(path)?.available.saturating_sub(RESERVE_BYTES) / 2)
+    Ok(DiskSpace::at(path)?.available.saturating_sub(RESERVE_BYTES) / 2)
 }
 
 /// Turns the errors of a path that was removed or replaced into `None`.

@@ -27,7 +27,7 @@ use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole, OwnerMap, Settings};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::runtime::{
-    Directory, Refusal, Reopened, Room, SavedAttributes, failpoint, free_inodes, has_writer,
+    Directory, DiskSpace, Refusal, Reopened, SavedAttributes, failpoint, free_inodes, has_writer,
     open_entry, rename_new,
 };
 use crate::types::error::{Result, damaged, failed};
@@ -166,7 +166,7 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, listed: &Listed) -> R
     // The volume's own reserves and metadata have taken a part of the reserve of the adoption.
     let data = bytes.min(bytes.saturating_sub(freed) + listed.largest_bytes);
     let needed = data + listed.overhead_bytes + RESERVE_BYTES / 4;
-    let available = Room::at(folder).map_err(cannot("examine", folder))?.available;
+    let available = DiskSpace::at(folder).map_err(cannot("examine", folder))?.available;
     if needed <= available {
         return Ok(());
     }
@@ -484,5 +484,5 @@ fn is_written(path: &Path, attributes: &Attributes) -> io::Result<bool> {
 
 /// Returns how many bytes the next batch may write.
 fn batch_bytes(folder: &Path) -> io::Result<u64> {
-    Ok(spare_bytes(folder)?.max(Room::at(folder)?.available / LEAST_BATCH_SHARE))
+    Ok(spare_bytes(folder)?.max(DiskSpace::at(folder)?.available / LEAST_BATCH_SHARE))
 }

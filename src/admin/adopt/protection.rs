@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::admin::status::summary::Diagnosis;
 use crate::content::inline_block;
 use crate::metadata::CopyRecord;
-use crate::replication::machine::{Job, Places, Standing};
+use crate::replication::machine::{Job, Locations, Standing};
 use crate::replication::{Level, Patience, Policy};
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{BackendId, Cid, Timestamp};
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_VERIFICATIONS: u32 = 3;
 
 /// Returns whether a backend is reachable, and would survive the loss of the volume's disk.
-fn protects(places: &Places, id: &BackendId) -> bool {
+fn protects(places: &Locations, id: &BackendId) -> bool {
     !id.is_local()
         && places.get(id).is_some_and(|backend| backend.readable && backend.durable)
         && same_disk_backends(places).all(|backend| backend.id != *id)
@@ -44,7 +44,7 @@ struct Pending {
 
 impl Pending {
     /// Returns whether a verified copy exists, and otherwise requests a verification.
-    fn advance(&mut self, volume: &Volume, places: &Places) -> Result<bool> {
+    fn advance(&mut self, volume: &Volume, places: &Locations) -> Result<bool> {
         let Some(record) = volume.namespace.content(&self.root).map_err(failed)? else {
             return Ok(false);
         };
@@ -91,7 +91,7 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
     let mut idle = Duration::ZERO;
     loop {
         let start = Instant::now();
-        let places = machine.places();
+        let places = machine.locations();
         for mut content in std::mem::take(&mut pending) {
             if content.advance(volume, &places)? {
                 idle = Duration::ZERO;
@@ -120,7 +120,7 @@ pub(super) fn await_names(volume: &Volume) -> Result<BackendId> {
     let sequence = checkpointer.write_local().map_err(failed)?;
     let policy = Policy { level: Level::All, ..Policy::default() };
     checkpointer.acknowledge_with(&policy, Patience::WhileUploading).map_err(failed)?;
-    let places = volume.replicator.machine().places();
+    let places = volume.replicator.machine().locations();
     let has_names = |id: &&BackendId| protects(&places, id) && checkpointer.held_by(id) >= sequence;
     let holder = places.all.iter().map(|backend| &backend.id).find(has_names);
     holder.cloned().ok_or_else(|| unprotected(volume, "the names of the files"))

@@ -13,7 +13,7 @@ use crate::protocol::operations::backend::migration::{
     DrainBackend, DrainPreview, DrainReport, PreviewDrain,
 };
 use crate::protocol::operations::pins::BackendTotals;
-use crate::replication::machine::{Content, Job, Places, Plan, forecast};
+use crate::replication::machine::{Content, Job, Locations, Plan, forecast};
 use crate::replication::{Evacuation, VersionTally};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{BackendId, ByteSize, counted};
@@ -41,7 +41,7 @@ impl Operation for PreviewDrain {
 /// Runs the planner on every pin of a backend as if the backend were draining.
 fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<DrainPreview> {
     let machine = volume.replicator.machine();
-    let mut locations = Places::clone(&machine.places());
+    let mut locations = Locations::clone(&machine.locations());
     for location in &mut locations.all {
         location.draining |= location.id == *id;
     }
@@ -125,7 +125,7 @@ pub(crate) fn set_draining(
     let DrainBackend { ref id, stop, wait } = *request;
     let id = known_backend(volume, id)?;
     let record = {
-        let mut backends = volume.registry.fleet().write();
+        let mut backends = volume.registry.backend_table().write();
         backends.set_draining(&id, !stop);
         backends.get(&id).map(|member| member.record.clone())
     };

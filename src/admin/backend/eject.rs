@@ -137,7 +137,7 @@ impl Ejector<'_> {
             let cause = volume.registry.write_refusal().or_else(|| self.last_error());
             return Err(self.incomplete(cause.as_deref().unwrap_or("it does not respond")));
         }
-        while volume.registry.fleet().read().returned().contains(id) {
+        while volume.registry.backend_table().read().returned().contains(id) {
             let what = format!("waiting: backend \"{id}\" is being checked after its absence");
             progress(ProgressReport { what, done: 0, total: None });
             self.require_reachable()?;
@@ -184,7 +184,7 @@ impl Ejector<'_> {
         if pass.failed == 0 {
             return Ok(());
         }
-        let obstacle = match volume.registry.places().get(id) {
+        let obstacle = match volume.registry.locations().get(id) {
             Some(backend) if backend.paused => "its uploads are paused",
             Some(backend) if !backend.available => "it accepts no writes",
             _ => "it has too little space",

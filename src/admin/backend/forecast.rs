@@ -18,7 +18,7 @@ const IDLE_REQUESTS_PER_MONTH: u64 = 30 * 1900;
 const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
 
 pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
-    let scrub_days = volume.upkeep.read().replication.scrub_days;
+    let scrub_days = volume.runtime_settings.read().replication.scrub_days;
     let cost = cost(spec, volume.namespace.stats().bytes, scrub_days);
     let notices = volume.registry.notices().into_iter().filter(|(id, _)| *id == spec.id);
     let plaintext = plaintext_warning(spec, &volume.registry.specs());

@@ -16,7 +16,7 @@ use crate::protocol::operations::backend::membership::{
     ReadOnlyState, RecoverBackend, RecoveredBackend, SetReadOnly,
 };
 use crate::replication::BackendState;
-use crate::replication::machine::Ailing;
+use crate::replication::machine::SurveyCounts;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
@@ -133,14 +133,14 @@ impl Operation for Heal {
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
         RecoveryCheck::new(volume).run_all();
-        let settings = volume.upkeep.read().replication.clone();
+        let settings = volume.runtime_settings.read().replication.clone();
         if !settings.automatic {
             // With automatic maintenance off, nothing else writes off the replicas on
             // long-unreachable backends.
             let grace = Duration::from_secs(settings.grace_s);
             volume.replicator.machine().give_up(grace);
         }
-        volume.replicator.look_at_all();
+        volume.replicator.rescan_all();
         heal_scope(
             volume,
             &scope,
@@ -167,7 +167,7 @@ fn heal_scope(
     wait: Option<Interruption>,
     progress: Progress<'_>,
 ) -> Result<HealReport> {
-    let mut found = Ailing::default();
+    let mut found = SurveyCounts::default();
     scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut found).map_err(failed))?;
     let first = found.clone();
     if first.due > 0 {
@@ -187,8 +187,8 @@ fn heal_scope(
 fn response(
     volume: &Volume,
     scope: &Scope,
-    first: &Ailing,
-    now: &Ailing,
+    first: &SurveyCounts,
+    now: &SurveyCounts,
     waited: bool,
 ) -> Result<HealReport> {
     let below_min = if waited { now.below_min } else { now.stays_below_min() };
@@ -236,16 +236,16 @@ fn response(
 fn wait_until_healed(
     volume: &Volume,
     scope: &Scope,
-    first: &Ailing,
+    first: &SurveyCounts,
     interruption: &Interruption,
     progress: Progress<'_>,
-) -> Result<Ailing> {
-    let mut last = (Ailing::default(), 0);
+) -> Result<SurveyCounts> {
+    let mut last = (SurveyCounts::default(), 0);
     let mut progressed_at = Instant::now();
     loop {
         volume.replicator.flush_batches();
         let start = Instant::now();
-        let mut now = Ailing::default();
+        let mut now = SurveyCounts::default();
         scope
             .each(volume, &mut |roots| volume.replicator.survey(roots, &mut now).map_err(failed))?;
         progress(ProgressReport {

@@ -39,7 +39,7 @@ impl Operation for SimulateLoss {
         gone.sort();
         gone.dedup();
         let machine = volume.replicator.machine();
-        let locations = machine.places();
+        let locations = machine.locations();
         let mut loss = Loss::new(&gone, &machine.moment(&locations));
         let mut files = FileCounts::default();
         let mut after = None;
@@ -156,7 +156,7 @@ fn response(
     searched_all: bool,
 ) -> LossReport {
     let pace = |id: &BackendId| {
-        let (.., rate) = volume.replicator.machine().lanes().lock().lane(id);
+        let (.., rate) = volume.replicator.machine().queues().lock().lane(id);
         Pace {
             measured: (rate > 0.0).then_some(rate),
             limit: loss.place(id).and_then(|location| location.settings.bandwidth),

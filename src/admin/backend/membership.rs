@@ -11,7 +11,7 @@ use super::shares::{self, Shares};
 use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::some_of;
-use crate::archive::Shelf;
+use crate::archive::CarFolder;
 use crate::backends::peer::members::node_of;
 use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
 use crate::config::Config;
@@ -121,7 +121,7 @@ fn with_completeness(
     spec: BackendSpec,
     replaced: Option<&BackendId>,
 ) -> Result<BackendSpec> {
-    let places = volume.registry.places();
+    let places = volume.registry.locations();
     let is_complete = match replaced {
         Some(id) => places.number(id).is_some_and(|number| places.complete.contains(&number)),
         None => volume.namespace.facts.is_adopted().map_err(failed)?,
@@ -404,8 +404,9 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
     let mut others: Vec<BackendId> =
         volume.registry.specs().into_iter().map(|spec| spec.id).collect();
     // The device number of an absent disk is free for the next one.
-    others
-        .retain(|other| !volume.registry.fleet().read().get(other).is_some_and(Member::is_absent));
+    others.retain(|other| {
+        !volume.registry.backend_table().read().get(other).is_some_and(Member::is_absent)
+    });
     if !volume.registry.is_local_cache() {
         others.push(BackendId::local());
     }
@@ -435,7 +436,7 @@ impl Operation for RemoveBackend {
             )));
         }
         // Find the pins that have no verified, readable replica elsewhere.
-        let locations = volume.replicator.machine().places();
+        let locations = volume.replicator.machine().locations();
         let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
             Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
             _ => false,
@@ -508,7 +509,7 @@ impl Operation for ImportBackend {
                 let what = format!("blocks found in the archives of {}", folder.display());
                 progress(ProgressReport { what, done: blocks, total: None });
             };
-            Shelf::open(folder, &mut read).map_err(|error| {
+            CarFolder::open(folder, &mut read).map_err(|error| {
                 not_found(format!("{}: {error}", folder.display())).caused_by(error)
             })
         });

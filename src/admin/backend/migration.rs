@@ -105,7 +105,7 @@ impl Operation for Rebalance {
             bytes: 0,
         };
         volume.replicator.look_at_space();
-        let locations = volume.replicator.machine().places();
+        let locations = volume.replicator.machine().locations();
         let unknown_free_space = locations
             .all
             .iter()

@@ -18,7 +18,7 @@ impl Shares {
 
     /// Backends that take no copies at all, or that are leaving, are not included.
     pub fn under(volume: &Volume, policy: &Policy) -> Self {
-        let places = volume.registry.places();
+        let places = volume.registry.locations();
         let is_share = |spec: &BackendSpec| {
             let takes_copies =
                 places.get(&spec.id).is_some_and(|one| one.holds_copies() && !one.draining);

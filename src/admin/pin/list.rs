@@ -127,7 +127,7 @@ fn list_below(
     let mut pins = Vec::new();
     let is_directory = namespace.inode(ino).map_err(failed)?.kind == FileKind::Directory;
     if !is_directory {
-        let locations = replicator.machine().places();
+        let locations = replicator.machine().locations();
         let content = content_of(volume, ino)?;
         let moment = replicator.machine().moment(&locations);
         if let Some((root, record)) = content.filter(|(_, record)| query.may_match(record, &moment))
@@ -148,7 +148,7 @@ fn list_below(
             TreeWalk::resume(namespace, ino, path.to_vec(), &position).map_err(failed)?
         }
     };
-    let locations = volume.registry.fleet().read().places();
+    let locations = volume.registry.backend_table().read().locations();
     let moment = replicator.machine().moment(&locations);
     let mut examined = 0;
     let limit = query.limit.max(1);

@@ -61,11 +61,11 @@ impl Operation for CancelQueued {
 /// Returns the pause state of the queue and of each backend.
 fn paused(volume: &Volume) -> Paused {
     let ids: Vec<String> = {
-        let fleet = volume.registry.fleet().read();
-        let held = fleet.members().filter(|(_, member)| member.record.paused);
+        let backend_table = volume.registry.backend_table().read();
+        let held = backend_table.members().filter(|(_, member)| member.record.paused);
         held.map(|(id, _)| id.to_string()).collect()
     };
-    Paused { all: volume.registry.fleet().read().is_paused(), backends: ids }
+    Paused { all: volume.registry.backend_table().read().is_paused(), backends: ids }
 }
 
 fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing> {
@@ -100,9 +100,9 @@ fn queue_item(item: &ShownItem) -> QueueItem {
 fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePauses> {
     let id = backend.map(|id| known_backend(volume, id)).transpose()?;
     let record = {
-        let mut fleet = volume.registry.fleet().write();
-        fleet.set_paused(id.as_ref(), pause);
-        id.as_ref().and_then(|id| fleet.get(id)).map(|member| member.record.clone())
+        let mut backend_table = volume.registry.backend_table().write();
+        backend_table.set_paused(id.as_ref(), pause);
+        id.as_ref().and_then(|id| backend_table.get(id)).map(|member| member.record.clone())
     };
     match &id {
         Some(id) => volume.namespace.set_backend_record(id, record.as_ref()).map_err(failed)?,

@@ -17,7 +17,7 @@ use crate::volume::lookup::known_backend;
 
 /// Returns the reason that backend `id` cannot accept this replica now, if any.
 fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
-    let locations = volume.registry.fleet().read().places();
+    let locations = volume.registry.backend_table().read().locations();
     let Some(location) = locations.get(id) else { return Some("the backend was removed".into()) };
     let policy = volume.replicator.machine().policy_of(record);
     let reason = match location.state {

@@ -44,8 +44,8 @@ fn totals(volume: &Volume) -> PinTotals {
     let stats = volume.namespace.stats();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
     let CopyCounts { verified, claimed, stale, draining } =
-        volume.registry.fleet().read().places().count(&stats);
-    let paused = volume.registry.fleet().read().is_paused();
+        volume.registry.backend_table().read().locations().count(&stats);
+    let paused = volume.registry.backend_table().read().is_paused();
     let backends = stats.backends.iter().map(|(id, &(copies, bytes))| BackendTotals {
         id: id.to_string(),
         copies,

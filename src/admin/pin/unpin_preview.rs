@@ -53,7 +53,7 @@ impl UnpinEffect {
         progress: Progress<'_>,
     ) -> Result<Self> {
         let machine = volume.replicator.machine();
-        let locations = machine.places();
+        let locations = machine.locations();
         let moment = machine.moment(&locations);
         let base = volume.policy.read().overridden_by(&volume.policy_override).map_err(failed)?;
         let change = RuleChange { volume, tops, rule, base };

@@ -117,7 +117,7 @@ fn verify(
                 grouped(MAX_WITHOUT_WAIT)
             )));
         }
-        let locations = volume.registry.fleet().read().places();
+        let locations = volume.registry.backend_table().read().locations();
         let mut readable = Vec::new();
         for copy in &record.copies {
             let wanted = only.as_ref().is_none_or(|id| *id == copy.backend);
@@ -148,7 +148,7 @@ fn verify(
             reap_finished(volume, &mut window, &mut tally, &mut meter)?;
             sleep_unless_closing(volume, client)?;
             progress(meter.report());
-            let locations = volume.registry.fleet().read().places();
+            let locations = volume.registry.backend_table().read().locations();
             let is_available = |id| {
                 locations.get(id).is_some_and(|location| location.readable && !location.paused)
             };
@@ -214,7 +214,7 @@ fn verify_metadata(
 ) -> Result<u64> {
     let mut repaired = 0;
     let checkpointer = &volume.checkpointer;
-    let locations = volume.registry.fleet().read().places();
+    let locations = volume.registry.backend_table().read().locations();
     let is_selected = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
     for location in
         locations.all.iter().filter(|location| is_selected(&location.id) && location.takes(0))

@@ -100,7 +100,7 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
 /// Returns a note on a backend that is to get every file, lacks some, and has no whole state yet.
 fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
     volume.restore_points.interval().filter(|_| safety.following.is_none())?;
-    let places = volume.registry.places();
+    let places = volume.registry.locations();
     let policy = volume.policy_in_effect();
     let points = volume.namespace.points.list();
 
@@ -147,11 +147,11 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
-    let upkeep = volume.upkeep.read().clone();
+    let runtime_settings = volume.runtime_settings.read().clone();
     let cache = cache_use(volume);
     let over_budget = cache.as_ref().and_then(|cache| cache.above_budget.clone());
     let mut backends =
-        vec![local_store(volume, &stats, upkeep.capacity.local_alarm_bytes.0, cache)];
+        vec![local_store(volume, &stats, runtime_settings.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
     let Verdict { mut state, mut summary, mut next_step, mut awaits_disk } =
@@ -213,11 +213,11 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     domains.dedup();
     volume.registry.settle_spending();
     let ((costs, ceiling), used_up) = {
-        let fleet = volume.registry.fleet().read();
-        (fleet.costs(), fleet.used_up())
+        let backend_table = volume.registry.backend_table().read();
+        (backend_table.costs(), backend_table.used_up())
     };
     let policy = volume.policy_in_effect();
-    let paused = volume.registry.fleet().read().is_paused();
+    let paused = volume.registry.backend_table().read().is_paused();
     let backups = BackupLog::of(&volume.dir);
     VolumeStatus {
         volume: volume.identity.id.to_string(),
@@ -246,7 +246,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
             pending: progress.pending,
             failed: progress.failed,
             paused,
-            automatic: upkeep.replication.automatic,
+            automatic: runtime_settings.replication.automatic,
         },
         backends,
         checkpoint: Checkpoint {
@@ -261,7 +261,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         moves: migration::active_moves(volume),
         capacity: Capacity {
             used_bytes: volume.namespace.holdings.bytes_without_holes(),
-            alarm_bytes: upkeep.capacity.alarm_bytes.0,
+            alarm_bytes: runtime_settings.capacity.alarm_bytes.0,
             cost_per_month: costs.to_string(),
             spent_this_month: used_up.to_string(),
             cost_forecast: volume.registry.cost_forecast().to_string(),

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::metadata::Holders;
-use crate::replication::machine::Places;
+use crate::replication::machine::Locations;
 use crate::runtime::Medium;
 use crate::types::{BackendId, Suggestion};
 use crate::volume::Volume;
@@ -27,7 +27,7 @@ struct Storage<'p> {
     opaque: Option<String>,
 }
 
-pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<SharedDisks> {
+pub(super) fn find(volume: &Volume, places: &Locations, target: usize) -> Option<SharedDisks> {
     let storages = storages(volume, places);
     let (backend, cause) = describe(&storages)?;
     let is_short = |holders: &Holders| {
@@ -42,7 +42,7 @@ pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<Sh
 
 /// Returns a note if a directory backend may share a disk with another location, for all Cairn knows.
 pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
-    let places = volume.registry.places();
+    let places = volume.registry.locations();
     let mut storages = storages(volume, &places);
     storages
         .retain(|_, storage| storage.domain.starts_with("device:") && !storage.disks.is_empty());
@@ -61,7 +61,7 @@ pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
     })
 }
 
-fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, Storage<'p>> {
+fn storages<'p>(volume: &Volume, places: &'p Locations) -> BTreeMap<&'p BackendId, Storage<'p>> {
     let specs = volume.registry.specs();
     let mut storages = BTreeMap::new();
     for place in places.all.iter().filter(|place| place.holds_copies()) {

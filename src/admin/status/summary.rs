@@ -11,7 +11,7 @@ use crate::backends::Removable;
 use crate::metadata::{MetadataError, Stats};
 use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
-use crate::replication::machine::{BackendAccess, DomainSet, Places};
+use crate::replication::machine::{BackendAccess, DomainSet, Locations};
 use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
 use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted, grouped};
 use crate::volume::Volume;
@@ -62,14 +62,14 @@ pub(crate) struct Diagnosis<'a> {
     volume: &'a Volume,
     stats: &'a Stats,
     backends: &'a [BackendStatus],
-    places: Arc<Places>,
+    places: Arc<Locations>,
     policy: Policy,
     mountpoint: Option<&'a Path>,
 }
 
 impl<'a> Diagnosis<'a> {
     pub fn new(volume: &'a Volume, stats: &'a Stats, backends: &'a [BackendStatus]) -> Self {
-        let places = volume.registry.fleet().read().places();
+        let places = volume.registry.backend_table().read().locations();
         Self {
             volume,
             stats,
@@ -393,7 +393,7 @@ impl<'a> Diagnosis<'a> {
         if self.stats.queued == 0 {
             return None;
         }
-        if self.volume.registry.fleet().read().is_paused() {
+        if self.volume.registry.backend_table().read().is_paused() {
             let remedy = format!("Run {}.", self.command("queue resume"));
             return Some(Finding::new("Replication is paused.", remedy));
         }
@@ -508,7 +508,14 @@ impl<'a> Diagnosis<'a> {
     /// Returns the remedy for a failing backend, which starts with `action`.
     fn recover(&self, backend: &BackendStatus, action: &str) -> String {
         let id = &backend.id;
-        if self.volume.registry.fleet().read().get(id).is_some_and(|one| one.health.lacks_key()) {
+        if self
+            .volume
+            .registry
+            .backend_table()
+            .read()
+            .get(id)
+            .is_some_and(|one| one.health.lacks_key())
+        {
             return format!(
                 "This volume lacks a key of \"{id}\"; run {}.",
                 self.command("key unlock")

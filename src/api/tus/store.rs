@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::auth::Access;
 use crate::protocol::handler::{Expected, Handler, Written};
-use crate::runtime::{Room, if_exists, replace_file};
+use crate::runtime::{DiskSpace, if_exists, replace_file};
 use crate::types::error::{Error, ErrorCode, Result, usage};
 
 /// Current format version of `about.json`.
@@ -177,7 +177,7 @@ impl UploadStore {
             return busy(format!("{MAX_UPLOADS} uploads are in progress; finish or delete one"));
         }
         fs::create_dir_all(&self.dir).map_err(failed)?;
-        let free = Room::at(&self.dir).map_err(failed)?.available;
+        let free = DiskSpace::at(&self.dir).map_err(failed)?.available;
         if about.length > free {
             let length = about.length;
             return busy(format!("the upload needs {length} bytes, but only {free} are available"));

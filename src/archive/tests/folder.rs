@@ -1,7 +1,7 @@
 //! Tests of reading blocks from a directory of archives.
 
 use super::build::Blocks;
-use crate::archive::Shelf;
+use crate::archive::CarFolder;
 use crate::content::Profile;
 use crate::types::cid;
 
@@ -23,19 +23,24 @@ fn damaged_archive_does_not_hide_other_blocks() {
     std::fs::write(dir.path().join("2.car"), &car[..car.len() - 1]).unwrap();
     std::fs::write(dir.path().join("3.car"), "no archive").unwrap();
     std::fs::write(dir.path().join("4.txt"), "not looked at").unwrap();
-    let shelf = Shelf::open(dir.path(), &mut |_| {}).unwrap();
-    assert_eq!((shelf.archives(), shelf.damaged().len()), (4, 2), "{:?}", shelf.damaged());
-    assert!(shelf.damaged()[0].contains("2.car") && shelf.damaged()[1].contains("3.car"));
+    let car_folder = CarFolder::open(dir.path(), &mut |_| {}).unwrap();
+    assert_eq!(
+        (car_folder.archives(), car_folder.damaged().len()),
+        (4, 2),
+        "{:?}",
+        car_folder.damaged()
+    );
+    assert!(car_folder.damaged()[0].contains("2.car") && car_folder.damaged()[1].contains("3.car"));
     let mut missing_count = 0;
     for (id, data) in blocks.0.borrow().iter() {
-        match shelf.block(id).unwrap() {
+        match car_folder.block(id).unwrap() {
             Some(found) => assert_eq!(found, *data),
             None => missing_count += 1,
         }
     }
     assert_eq!(missing_count, 1, "only the truncated archive's block is missing");
-    assert_eq!(shelf.block(&cid::of_raw(b"other")).unwrap(), None);
+    assert_eq!(car_folder.block(&cid::of_raw(b"other")).unwrap(), None);
     // Blocks are read from the files on demand, so later changes are visible.
     std::fs::remove_file(dir.path().join("0.car")).unwrap();
-    assert!(shelf.block(&roots[0].cid).is_err());
+    assert!(car_folder.block(&roots[0].cid).is_err());
 }

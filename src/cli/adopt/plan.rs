@@ -15,7 +15,7 @@ use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, shown};
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::replication::Policy;
-use crate::runtime::{Room, base_directory, encryption_of, free_inodes, is_replaceable};
+use crate::runtime::{DiskSpace, base_directory, encryption_of, free_inodes, is_replaceable};
 use crate::types::error::{Result, failed, usage};
 use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
 use crate::volume::folder_check::check_folder;
@@ -142,7 +142,8 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
 }
 
 fn available(path: &Path) -> Result<u64> {
-    let room = Room::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
+    let room =
+        DiskSpace::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
     Ok(room.available)
 }
 

@@ -170,7 +170,7 @@ impl Model {
         volume.replicator.look_at_space();
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(Duration::from_secs(10));
-        volume.replicator.look_at_all();
+        volume.replicator.rescan_all();
         settle(volume);
         self.folders[folder].informed = true;
     }
@@ -338,7 +338,7 @@ impl Model {
             let stop = backend.draining;
             let request = DrainBackend { id: backend.id.to_string(), stop, wait: false };
             drain::set_draining(volume, &request, 0, &mut |_| {}).unwrap();
-            volume.replicator.look_at_all();
+            volume.replicator.rescan_all();
             settle(volume);
             format!("drain {}, stop: {stop}", backend.id)
         })

@@ -24,7 +24,7 @@ use fjall::config::{BlockSizePolicy, CompressionPolicy};
 use fjall::{CompressionType, Database, KeyspaceCreateOptions};
 use parking_lot::Mutex;
 
-use crate::runtime::{Room, Worker, descriptor_share};
+use crate::runtime::{DiskSpace, Worker, descriptor_share};
 use crate::telemetry::metrics;
 
 use self::conflicts::{ActiveTransaction, ConflictDetector, ReadSet};
@@ -94,7 +94,7 @@ impl EmbeddedEngine {
     /// Same as [`EmbeddedEngine::open`].
     pub fn open_sized(dir: &Path, cache_bytes: u64, memtable_bytes: u64) -> Result<Self> {
         let path = dir.to_path_buf();
-        let space = FreeSpace::new(move || Ok(Room::at(&path)?.available));
+        let space = FreeSpace::new(move || Ok(DiskSpace::at(&path)?.available));
         Self::open_with(dir, cache_bytes, memtable_bytes, space)
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::metadata::{Holders, Namespace};
 use crate::replication::backend::status::BackendStatus;
-use crate::replication::machine::{DomainSet, Places};
+use crate::replication::machine::{DomainSet, Locations};
 use crate::replication::policy::Policy;
 use crate::types::input::duration::format_duration;
 use crate::types::{Timestamp, counted};
@@ -15,7 +15,7 @@ const MAX_CAUSE_CHARS: usize = 100;
 /// The state and settings that determine the effect of an outage.
 pub(crate) struct OutageContext<'a> {
     pub namespace: &'a Namespace,
-    pub places: &'a Places,
+    pub places: &'a Locations,
     /// The volume's policy. Policies of single directories are not considered.
     pub policy: &'a Policy,
     /// How long the copies on an unreachable backend still count.

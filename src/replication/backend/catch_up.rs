@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyState};
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Job, Places, Plan};
+use crate::replication::machine::{Job, Locations, Plan};
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid};
 
@@ -42,7 +42,7 @@ pub(crate) struct CatchUp<'c> {
 
 impl<'c> CatchUp<'c> {
     pub fn new(replicator: &'c Replicator, id: &'c BackendId) -> Self {
-        replicator.look_at_all();
+        replicator.rescan_all();
         let window = HashMap::new();
         Self {
             replicator,
@@ -74,7 +74,7 @@ impl<'c> CatchUp<'c> {
             let used = page.iter().filter(|(_, record)| record.refs > 0);
             self.window.extend(used.map(|(root, _)| (*root, None)));
         }
-        let places = shared.registry.places();
+        let places = shared.registry.locations();
         for (root, earlier) in std::mem::take(&mut self.window) {
             match self.advance(&root, earlier, &places)? {
                 Some(earlier) => drop(self.window.insert(root, Some(earlier))),
@@ -91,7 +91,7 @@ impl<'c> CatchUp<'c> {
         &mut self,
         root: &Cid,
         earlier: Option<u32>,
-        places: &Places,
+        places: &Locations,
     ) -> Result<Option<u32>, ReplicationError> {
         let shared = &self.replicator.shared;
         let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
@@ -120,7 +120,7 @@ impl<'c> CatchUp<'c> {
         Ok(Some(earlier))
     }
 
-    fn need(&self, root: &Cid, record: &ContentRecord, places: &Places) -> Need {
+    fn need(&self, root: &Cid, record: &ContentRecord, places: &Locations) -> Need {
         let machine = self.replicator.machine();
         let Some(number) = places.number(self.id) else { return Need::Blocked };
         let backend = &places.all[number];

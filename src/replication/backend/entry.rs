@@ -15,7 +15,7 @@ use crate::backends::{
     Backend, BackendError, BackendSpec, Condition, ErrorKind, JournalStore, kind_named,
 };
 use crate::replication::gc::tracker::Tracker;
-use crate::replication::machine::{Facts, Fleet};
+use crate::replication::machine::{BackendTable, Facts};
 use crate::replication::send::throttle::Throttle;
 use crate::replication::send::upload_limit::UploadLimit;
 use crate::runtime::{Cancel, TransferWindow};
@@ -79,14 +79,19 @@ impl Entry {
 
     /// Records why the backend could not be opened. The handle of an absent disk is dropped, because
     /// it would keep that disk's filesystem in use.
-    pub fn note_cause(&mut self, error: &BackendError, fleet: &mut Fleet, now: Timestamp) {
+    pub fn note_cause(
+        &mut self,
+        error: &BackendError,
+        backend_table: &mut BackendTable,
+        now: Timestamp,
+    ) {
         let is_absent = Condition::Unplugged.is_cause_of(error);
         if is_absent {
             self.backend = None;
             self.paced = None;
             self.down.cancel();
         }
-        fleet.set_absent(&self.spec.id, is_absent, now);
+        backend_table.set_absent(&self.spec.id, is_absent, now);
     }
 
     /// Returns the spec to open the backend with, made read-only if writes are forbidden.
@@ -108,17 +113,17 @@ impl Entry {
     }
 
     /// Installs an opened backend, or records why it failed to open. `locked` is the caller's write
-    /// guard on `fleet`.
+    /// guard on `backend_table`.
     pub fn take(
         &mut self,
         backend: Result<Arc<dyn Backend>, BackendError>,
-        (fleet, locked): (&Arc<RwLock<Fleet>>, &mut Fleet),
+        (backend_table, locked): (&Arc<RwLock<BackendTable>>, &mut BackendTable),
         now: Timestamp,
     ) {
         match backend {
             Ok(backend) => {
                 locked.opened(&self.spec.id, self.facts(backend.as_ref()), now);
-                self.opened(backend, fleet);
+                self.opened(backend, backend_table);
                 // The backend has recovered, so new calls need an uncancelled token.
                 if self.down.is_cancelled() {
                     self.down = Cancel::default();
@@ -131,7 +136,7 @@ impl Entry {
         }
     }
 
-    pub fn opened(&mut self, backend: Arc<dyn Backend>, fleet: &Arc<RwLock<Fleet>>) {
+    pub fn opened(&mut self, backend: Arc<dyn Backend>, backend_table: &Arc<RwLock<BackendTable>>) {
         if let Some((voter, term)) =
             backend.journal().and_then(JournalStore::voter).zip(self.gate.term.get())
         {
@@ -150,14 +155,15 @@ impl Entry {
         let gated = Arc::new(Wrapped::new(switched, gate));
         self.marker = gated.id();
         self.backend = Some(self.tracker.wrap(gated));
-        self.renew_paced(fleet);
+        self.renew_paced(backend_table);
     }
 
     /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
-    pub fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
+    pub fn renew_paced(&mut self, backend_table: &Arc<RwLock<BackendTable>>) {
         self.paced = self.backend.as_ref().map(|backend| {
             let limit = Arc::clone(&self.upload_limit);
-            let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet), limit);
+            let pace =
+                Throttle::new(&self.spec, backend.as_ref(), Arc::clone(backend_table), limit);
             Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
         });
     }

@@ -12,8 +12,8 @@ use uuid::Uuid;
 
 use super::ejection::Ejection;
 use super::entry::{Entry, unreachable};
+use super::maintenance_failures::MaintenanceFailures;
 use super::status::{BackendState, BackendStatus};
-use super::upkeep::UpkeepFailures;
 use super::write_gate::GateState;
 use crate::backends::journal::vote::Term;
 use crate::backends::{
@@ -21,11 +21,12 @@ use crate::backends::{
     open_in,
 };
 use crate::metadata::BackendRecord;
-use crate::replication::fetch::replica_locations::Whereabouts;
+use crate::replication::fetch::replica_locations::ReplicaLocations;
 use crate::replication::follow::peers::Peers;
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{
-    BackendAccess, Fleet, Holds, Member, Misled, Places, Source, Spent, Waiter, order,
+    BackendAccess, BackendTable, Holds, Locations, Member, MonthlyUsage, ReadFault, Source, Waiter,
+    order,
 };
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
@@ -68,13 +69,13 @@ impl Drop for ReadGuard {
     }
 }
 
-/// The volume's open backends, and the [`Fleet`] that tracks their health. The local store is not
+/// The volume's open backends, and the [`BackendTable`] that tracks their health. The local store is not
 /// included.
 ///
 /// Reads are cheap. `backend add|remove` changes the registry while the volume is mounted. Lock
-/// order: `entries`, then `fleet`.
+/// order: `entries`, then `backend_table`.
 pub struct Registry {
-    fleet: Arc<RwLock<Fleet>>,
+    backend_table: Arc<RwLock<BackendTable>>,
     entries: RwLock<BTreeMap<BackendId, Entry>>,
     clock: Arc<dyn Clock>,
     ownership: RwLock<Option<Arc<Ownership>>>,
@@ -85,7 +86,7 @@ pub struct Registry {
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
     pub(crate) voting: Voting,
-    pub(in crate::replication) upkeep: UpkeepFailures,
+    pub(in crate::replication) maintenance_failures: MaintenanceFailures,
 }
 
 /// Rejects a backend whose URL resolves to another backend of the volume.
@@ -114,11 +115,11 @@ impl Registry {
     /// on a backend stop counting once it has been unreachable for `grace`.
     #[must_use]
     pub fn new(local_domain: String, grace: Duration, clock: Arc<dyn Clock>) -> Self {
-        let fleet = Arc::new(RwLock::new(Fleet::new(local_domain, grace)));
+        let backend_table = Arc::new(RwLock::new(BackendTable::new(local_domain, grace)));
         Self {
-            fleet,
+            backend_table,
             entries: RwLock::default(),
-            upkeep: UpkeepFailures::default(),
+            maintenance_failures: MaintenanceFailures::default(),
             clock,
             ownership: RwLock::default(),
             gate: Arc::default(),
@@ -194,13 +195,13 @@ impl Registry {
     }
 
     pub(crate) fn access(&self) -> BackendAccess {
-        self.fleet.read().access()
+        self.backend_table.read().access()
     }
 
     /// Makes this a session that never writes to a backend. Call it before adding backends.
     pub(crate) fn forbid_writes(&self) {
         self.gate.read_only.get_or_init(|| ());
-        self.fleet.write().set_access(BackendAccess::Read);
+        self.backend_table.write().set_access(BackendAccess::Read);
     }
 
     /// Ends the session's writes, and stops counting copies on backends. Returns false if it was
@@ -210,7 +211,7 @@ impl Registry {
         if first {
             // A cluster's next leader continues this history, and keeps its replicas.
             let access = self.peers().map_or(BackendAccess::Fenced, |_| BackendAccess::Read);
-            self.fleet.write().set_access(access);
+            self.backend_table.write().set_access(access);
             self.activity.note();
         }
         first
@@ -240,10 +241,10 @@ impl Registry {
     /// Marks a backend's replicas as suspect. Returns its record for the caller to persist.
     pub(crate) fn distrust(&self, id: &BackendId) -> Option<BackendRecord> {
         let mut entries = self.entries.write();
-        entries.get_mut(id)?.renew_paced(&self.fleet);
-        let mut fleet = self.fleet.write();
-        fleet.distrust(id, self.clock.now());
-        fleet.get(id).map(|member| member.record.clone())
+        entries.get_mut(id)?.renew_paced(&self.backend_table);
+        let mut backend_table = self.backend_table.write();
+        backend_table.distrust(id, self.clock.now());
+        backend_table.get(id).map(|member| member.record.clone())
     }
 
     /// Remembers the marker id of a backend that is not open, so that no alias can replace it.
@@ -274,14 +275,14 @@ impl Registry {
     }
 
     /// Returns the backend table, which tracks health.
-    pub fn fleet(&self) -> &Arc<RwLock<Fleet>> {
-        &self.fleet
+    pub fn backend_table(&self) -> &Arc<RwLock<BackendTable>> {
+        &self.backend_table
     }
 
     /// Returns whether the local store is a cache, whose data does not count as a replica.
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
-        self.fleet.read().is_local_cache()
+        self.backend_table.read().is_local_cache()
     }
 
     /// Adds a backend. If `backend` is an error, the backend starts as unavailable and probes
@@ -296,9 +297,9 @@ impl Registry {
         let now = self.clock.now();
         let mut entry = Entry::new(spec.clone(), record.read_only, Arc::clone(&self.gate));
         let mut entries = self.entries.write();
-        let mut fleet = self.fleet.write();
-        fleet.add(id.clone(), spec.url.clone(), spec.settings(), record, now);
-        entry.take(backend, (&self.fleet, &mut *fleet), now);
+        let mut backend_table = self.backend_table.write();
+        backend_table.add(id.clone(), spec.url.clone(), spec.settings(), record, now);
+        entry.take(backend, (&self.backend_table, &mut *backend_table), now);
         entries.insert(id, entry);
         self.activity.note();
     }
@@ -316,11 +317,11 @@ impl Registry {
         let backend = self.admit(&spec.id, backend);
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(&spec.id) else { return };
-        let mut fleet = self.fleet.write();
-        fleet.set_settings(&spec.id, spec.url.clone(), spec.settings());
+        let mut backend_table = self.backend_table.write();
+        backend_table.set_settings(&spec.id, spec.url.clone(), spec.settings());
         entry.spec = spec;
         self.activity.note();
-        entry.take(backend, (&self.fleet, &mut *fleet), now);
+        entry.take(backend, (&self.backend_table, &mut *backend_table), now);
     }
 
     /// Replaces a backend's handle, and keeps its URL. Without a new handle, a probe opens one.
@@ -336,7 +337,11 @@ impl Registry {
         entry.paced = None;
 
         self.activity.note();
-        entry.take(backend, (&self.fleet, &mut *self.fleet.write()), self.clock.now());
+        entry.take(
+            backend,
+            (&self.backend_table, &mut *self.backend_table.write()),
+            self.clock.now(),
+        );
     }
 
     /// Applies the upload limits that the timetables set now. Returns whether one has changed.
@@ -344,7 +349,7 @@ impl Registry {
         let mut has_changed = false;
         for spec in self.specs() {
             let limit = spec.timetable().now().upload;
-            has_changed |= self.fleet.write().set_bandwidth(&spec.id, limit);
+            has_changed |= self.backend_table.write().set_bandwidth(&spec.id, limit);
         }
         has_changed
     }
@@ -355,8 +360,8 @@ impl Registry {
     }
 
     /// Returns a snapshot of all locations.
-    pub(crate) fn places(&self) -> Arc<Places> {
-        self.fleet.read().places()
+    pub(crate) fn locations(&self) -> Arc<Locations> {
+        self.backend_table.read().locations()
     }
 
     /// Returns the backends that are open and not down, in read order for a block of `bytes` bytes.
@@ -364,14 +369,14 @@ impl Registry {
     pub(crate) fn sources(
         &self,
         bytes: u64,
-        whereabouts: &Whereabouts,
+        whereabouts: &ReplicaLocations,
         by_cost: bool,
     ) -> Vec<ReadSource> {
         let now = self.clock.now();
         let entries = self.entries.read();
-        let fleet = self.fleet.read();
+        let backend_table = self.backend_table.read();
         let source = |(id, entry): (&'_ BackendId, &Entry)| {
-            let member = fleet.get(id)?;
+            let member = backend_table.get(id)?;
             let holds = whereabouts.at(id);
             let health = &member.health;
             let place = ReadSource {
@@ -394,7 +399,7 @@ impl Registry {
             (health.state != BackendState::Down).then_some((place, facts))
         };
         let mut open: Vec<_> = entries.iter().filter_map(source).collect();
-        drop((entries, fleet));
+        drop((entries, backend_table));
         let mut sources: Vec<Source<'_>> = open
             .iter()
             .map(|(place, (trust, holds, expected, expected_now, price))| Source {
@@ -418,7 +423,7 @@ impl Registry {
     pub(crate) fn answered(&self, id: &BackendId, bytes: u64, took: Duration) {
         self.activity.note();
         let now = self.clock.now();
-        if let Some(health) = self.fleet.write().health_mut(id) {
+        if let Some(health) = self.backend_table.write().health_mut(id) {
             health.answered(bytes, took, now);
             health.read_bytes = health.read_bytes.saturating_add(bytes);
         }
@@ -426,14 +431,14 @@ impl Registry {
 
     /// Records verified bytes of a bulk download, whose duration says nothing about a read's.
     pub(crate) fn count_read(&self, id: &BackendId, bytes: u64) {
-        if let Some(health) = self.fleet.write().health_mut(id) {
+        if let Some(health) = self.backend_table.write().health_mut(id) {
             health.read_bytes = health.read_bytes.saturating_add(bytes);
         }
     }
 
     /// Records the latency of a successful probe.
     pub(crate) fn probed(&self, id: &BackendId, took: Duration) {
-        if let Some(health) = self.fleet.write().health_mut(id) {
+        if let Some(health) = self.backend_table.write().health_mut(id) {
             health.probed(took);
         }
     }
@@ -441,25 +446,25 @@ impl Registry {
     /// Records a read that was still pending after `waited`, when another backend had served it.
     pub(crate) fn late(&self, id: &BackendId, bytes: u64, waited: Duration) {
         let now = self.clock.now();
-        if let Some(health) = self.fleet.write().health_mut(id) {
+        if let Some(health) = self.backend_table.write().health_mut(id) {
             health.speed.late(bytes, waited, now);
         }
     }
 
     /// Records that a backend returned corrupt data or lacked an expected block.
-    pub(crate) fn misled(&self, id: &BackendId, how: Misled) {
+    pub(crate) fn misled(&self, id: &BackendId, how: ReadFault) {
         self.activity.note();
         let now = self.clock.now();
-        if let Some(health) = self.fleet.write().health_mut(id) {
+        if let Some(health) = self.backend_table.write().health_mut(id) {
             health.doubt.add(how, now);
         }
     }
 
     /// Removes a backend and cancels its calls. Returns false if it is unknown.
     pub fn remove(&self, id: &BackendId) -> bool {
-        self.upkeep.forget(id);
+        self.maintenance_failures.forget(id);
         let removed = self.entries.write().remove(id);
-        self.fleet.write().remove(id);
+        self.backend_table.write().remove(id);
         self.activity.note();
         removed.is_some_and(|entry| {
             entry.down.cancel();
@@ -468,7 +473,7 @@ impl Registry {
     }
 
     pub(crate) fn state(&self, id: &BackendId) -> Option<BackendState> {
-        self.fleet.read().get(id).map(|member| member.health.state)
+        self.backend_table.read().get(id).map(|member| member.health.state)
     }
 
     /// Returns the backend if it is open and not down.
@@ -478,7 +483,7 @@ impl Registry {
 
     /// Returns the notices of the backends that have been opened.
     pub(crate) fn notices(&self) -> Vec<(BackendId, Notice)> {
-        let mut all = self.upkeep.notices();
+        let mut all = self.maintenance_failures.notices();
         for (id, entry) in self.entries.read().iter() {
             let notices = entry.backend.as_ref().map(|backend| backend.notices());
             let notices = entry.spec.unaccepted(notices.unwrap_or_default());
@@ -529,18 +534,18 @@ impl Registry {
         let entries = self.entries.read();
         let used: Vec<_> =
             entries.iter().map(|(id, entry)| (id.clone(), entry.meter.take())).collect();
-        self.fleet.write().spend(&used, now);
+        self.backend_table.write().spend(&used, now);
     }
 
     /// Returns the projected cost of the current month at the present rate of use.
     #[must_use]
     pub fn cost_forecast(&self) -> Micros {
-        self.fleet.read().forecast(self.clock.now())
+        self.backend_table.read().forecast(self.clock.now())
     }
 
     /// Restores the monthly usage that an earlier session saved.
-    pub fn resume_spending(&self, spent: &BTreeMap<BackendId, Spent>) {
-        self.fleet.write().resume_spent(spent, self.clock.now());
+    pub fn resume_spending(&self, spent: &BTreeMap<BackendId, MonthlyUsage>) {
+        self.backend_table.write().resume_spent(spent, self.clock.now());
     }
 
     /// Returns the spec of every backend.
@@ -555,24 +560,24 @@ impl Registry {
 
     /// Returns the cached status of every backend, without contacting any.
     pub fn statuses(&self) -> Vec<BackendStatus> {
-        self.fleet.read().statuses()
+        self.backend_table.read().statuses()
     }
 
     /// Returns the settings of every backend.
     pub(crate) fn settings(&self) -> Vec<(BackendId, PlaceSettings)> {
-        let fleet = self.fleet.read();
-        fleet.members().map(|(id, member)| (id.clone(), member.settings.clone())).collect()
+        let backend_table = self.backend_table.read();
+        backend_table.members().map(|(id, member)| (id.clone(), member.settings.clone())).collect()
     }
 
     /// Returns the failure domain of a location.
     pub fn domain_of(&self, id: &BackendId) -> Option<String> {
-        self.fleet.read().domain_of(id).map(str::to_owned)
+        self.backend_table.read().domain_of(id).map(str::to_owned)
     }
 
     /// Returns the number of distinct failure domains that accept writes, including the local store
     /// if it counts as a replica.
     pub fn places_now(&self) -> usize {
-        self.places().reachable(
+        self.locations().reachable(
             &crate::replication::machine::DomainSet::default(),
             0,
             &Policy::default(),
@@ -586,15 +591,17 @@ impl Registry {
         let policy =
             Policy { exclude: slow.map(|(id, _)| id.clone()).collect(), ..Policy::default() };
         drop(entries);
-        self.places().reachable(&crate::replication::machine::DomainSet::default(), 0, &policy)
+        self.locations().reachable(&crate::replication::machine::DomainSet::default(), 0, &policy)
     }
 
     /// Returns the backends to open or probe: every one if `all`, or else those that are not up.
     pub(crate) fn to_probe(&self, all: bool) -> Vec<(BackendSpec, Option<Arc<dyn Backend>>)> {
         let entries = self.entries.read();
-        let fleet = self.fleet.read();
+        let backend_table = self.backend_table.read();
         let due = entries.iter().filter(|(id, _)| {
-            all || fleet.get(id).is_some_and(|member| member.health.state != BackendState::Up)
+            all || backend_table
+                .get(id)
+                .is_some_and(|member| member.health.state != BackendState::Up)
         });
         due.map(|(_, entry)| (entry.spec_now(), entry.backend.clone())).collect()
     }
@@ -605,20 +612,20 @@ impl Registry {
         let mut entries = self.entries.write();
         let entry = entries.get_mut(id).filter(|entry| entry.ejection.is_none());
         let Some(entry) = entry else { return false };
-        let mut fleet = self.fleet.write();
-        let before = fleet.get(id).map(|member| member.health.state);
+        let mut backend_table = self.backend_table.write();
+        let before = backend_table.get(id).map(|member| member.health.state);
         let back = if let Some(backend) = opened {
             let facts = entry.facts(backend.as_ref());
-            entry.opened(backend, &self.fleet);
-            fleet.opened(id, facts, now)
+            entry.opened(backend, &self.backend_table);
+            backend_table.opened(id, facts, now)
         } else {
             // The backend's writability may have changed.
             if let Some(backend) = &entry.backend {
-                fleet.set_facts(id, entry.facts(backend.as_ref()));
+                backend_table.set_facts(id, entry.facts(backend.as_ref()));
             }
-            fleet.reached(id, now)
+            backend_table.reached(id, now)
         };
-        let after = fleet.get(id).map(|member| member.health.state);
+        let after = backend_table.get(id).map(|member| member.health.state);
         if after != before {
             self.activity.note();
         }
@@ -638,9 +645,9 @@ impl Registry {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return false };
         let facts = entry.facts(opened.as_ref());
-        entry.opened(opened, &self.fleet);
+        entry.opened(opened, &self.backend_table);
         entry.down = Cancel::default();
-        self.fleet.write().recovered(id, facts, now)
+        self.backend_table.write().recovered(id, facts, now)
     }
 
     /// Sets or clears the user's read-only flag. Returns false if the backend is unknown.
@@ -648,11 +655,11 @@ impl Registry {
         let entries = self.entries.write();
         let Some(entry) = entries.get(id) else { return false };
         entry.closed.store(on, Ordering::Release);
-        let mut fleet = self.fleet.write();
+        let mut backend_table = self.backend_table.write();
         if let Some(backend) = &entry.backend {
-            fleet.set_facts(id, entry.facts(backend.as_ref()));
+            backend_table.set_facts(id, entry.facts(backend.as_ref()));
         }
-        fleet.set_read_only(id, on, self.clock.now())
+        backend_table.set_read_only(id, on, self.clock.now())
     }
 
     /// Returns the spec to open a backend with, made read-only if writes are forbidden.
@@ -670,7 +677,7 @@ impl Registry {
     /// Like [`Registry::failed`], for an attempt to open the backend.
     pub(crate) fn failed_to_open(&self, id: &BackendId, error: &BackendError) {
         if !Condition::Unplugged.is_cause_of(error) {
-            self.fleet.write().set_absent(id, false, self.clock.now());
+            self.backend_table.write().set_absent(id, false, self.clock.now());
         }
         self.failed(id, error);
     }
@@ -690,7 +697,7 @@ impl Registry {
         entry.ejection = Some(Arc::new(ejection));
         entry.take(
             Err(Ejection::error()),
-            (&self.fleet, &mut *self.fleet.write()),
+            (&self.backend_table, &mut *self.backend_table.write()),
             self.clock.now(),
         );
         drop(entries);
@@ -727,7 +734,7 @@ impl Registry {
 
     /// Returns how long a removable disk has been unplugged or ejected, unless it is overdue.
     pub(crate) fn unplugged_for(&self, id: &BackendId) -> Option<Duration> {
-        self.fleet.read().get(id)?.unplugged_for(self.clock.now())
+        self.backend_table.read().get(id)?.unplugged_for(self.clock.now())
     }
 
     /// Returns whether a backend is a removable disk whose absence is no outage.
@@ -737,7 +744,7 @@ impl Registry {
 
     /// Returns whether a removable disk is unplugged, and no other backend holds replication up.
     pub(crate) fn awaits_only_disks(&self) -> bool {
-        let places = self.places();
+        let places = self.locations();
         let (unplugged, others): (Vec<_>, Vec<_>) =
             places.all.iter().partition(|one| self.is_unplugged(&one.id));
         let is_meant_read_only = |id| self.spec_of(id).is_some_and(|spec| spec.is_read_only());
@@ -759,18 +766,18 @@ impl Registry {
         let before = self.state(id);
         let now = self.clock.now();
         {
-            let mut fleet = self.fleet.write();
+            let mut backend_table = self.backend_table.write();
             let is_absent = Condition::Unplugged.is_cause_of(error);
             // The error is that of a call from before the disk left.
-            if !is_absent && fleet.get(id).is_some_and(Member::is_absent) {
+            if !is_absent && backend_table.get(id).is_some_and(Member::is_absent) {
                 return;
             }
-            fleet.failed(id, error, now);
+            backend_table.failed(id, error, now);
             if is_absent {
-                entry.note_cause(error, &mut fleet, now);
+                entry.note_cause(error, &mut backend_table, now);
             }
             if unread {
-                fleet.unread(id, now);
+                backend_table.unread(id, now);
             }
         }
         let after = self.state(id);
@@ -788,7 +795,7 @@ impl Registry {
     /// Records a backend's space usage. If free space has grown significantly, work that was
     /// blocked on space becomes due again.
     pub(crate) fn set_usage(&self, id: &BackendId, usage: Usage) {
-        self.fleet.write().set_usage(id, usage);
+        self.backend_table.write().set_usage(id, usage);
     }
 }
 

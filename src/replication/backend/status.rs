@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::backends::{Micros, PlaceSettings, Usage};
-use crate::replication::machine::backend::monthly_usage::Spent;
+use crate::replication::machine::backend::monthly_usage::MonthlyUsage;
 use crate::types::{BackendId, Timestamp};
 
 /// A backend's health.
@@ -57,7 +57,7 @@ pub struct BackendStatus {
     /// Monthly storage cost of the backend's replicas.
     pub cost: Micros,
     /// Requests and egress in the current month.
-    pub spent: Spent,
+    pub spent: MonthlyUsage,
     /// The cost of `spent` so far.
     pub used_up: Micros,
     /// Unreachable for longer than the grace period, so its replicas do not count.

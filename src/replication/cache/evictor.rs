@@ -416,9 +416,9 @@ impl Evictor {
     /// Classifies the pins that have local blocks.
     fn survey(&self, only: Option<&HashSet<Cid>>) -> Result<Survey> {
         let machine = &self.shared.machine;
-        let places = machine.places();
+        let places = machine.locations();
         let moment = machine.moment(&places);
-        let mut busy: HashSet<Cid> = machine.lanes().lock().all_in_hand().into_iter().collect();
+        let mut busy: HashSet<Cid> = machine.queues().lock().all_in_hand().into_iter().collect();
         let staged = self.shared.namespace.staged()?;
         busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
         let mut clean = LruHeap::new(ROOTS_MAX);
@@ -621,7 +621,7 @@ impl Evictor {
     /// rechecks their records in one transaction.
     fn decide(&self, roots: &HashSet<Cid>, downloaded: &HashSet<Cid>) -> Result<HashSet<Cid>> {
         let shared = &self.shared;
-        let places = shared.machine.places();
+        let places = shared.machine.locations();
         let moment = shared.machine.moment(&places);
         let witnesses = |root: &Cid, record: &ContentRecord| {
             let policy = shared.machine.policy_of(record);
@@ -689,7 +689,7 @@ impl Evictor {
                 continue;
             };
             bytes += ContentRecord::stored_bytes(&record);
-            if !shared.machine.lanes().lock().is_busy(root) {
+            if !shared.machine.queues().lock().is_busy(root) {
                 shared.machine.verify_for_eviction(root, &record);
             }
         }

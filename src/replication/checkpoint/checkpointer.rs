@@ -452,7 +452,7 @@ impl Checkpointer {
         let start = Instant::now();
         let mut state = self.state.lock();
         while start.elapsed() < most && self.registry.access() == BackendAccess::Write {
-            let lagging = self.registry.places().all.iter().any(|c| {
+            let lagging = self.registry.locations().all.iter().any(|c| {
                 c.available
                     && !c.id.is_local()
                     && state.complete.get(&c.id).is_none_or(|held| *held < sequence)

@@ -69,7 +69,7 @@ impl EventFiles {
     }
 
     /// Synchronizes each reachable backend once, skipping those known to be up to date.
-    pub fn bring(&self, log: &EventLog) {
+    pub fn synchronize(&self, log: &EventLog) {
         if self.registry.write_refusal().is_some() {
             return;
         }

@@ -82,7 +82,7 @@ fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
     let is_stopped = || shared.is_stopped() || cancel.is_cancelled();
     let mut count = 0;
     let mut failure = None;
-    let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.whereabouts(root)?);
+    let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.replica_locations(root)?);
     let walked = walk_post_order(
         root,
         &mut |_| Ok(!is_stopped()),

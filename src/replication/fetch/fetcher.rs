@@ -23,7 +23,7 @@ use super::hedged_read::{HedgedRead, ReadOutcome};
 use super::local_writer::LocalWriter;
 use super::own_store::prefer_own_store;
 use super::pack_locks::PackLocks;
-use super::replica_locations::Whereabouts;
+use super::replica_locations::ReplicaLocations;
 use super::verifier::Verifier;
 use crate::backends::wrap::discard_damaged;
 use crate::backends::{Backend, ErrorKind};
@@ -67,7 +67,7 @@ pub struct Wanted {
     /// The block's length, or an estimate. Used to rank the backends.
     pub bytes: u64,
     /// The replica locations of the file that the block belongs to.
-    pub whereabouts: Whereabouts,
+    pub whereabouts: ReplicaLocations,
 }
 
 impl Wanted {
@@ -75,7 +75,7 @@ impl Wanted {
     #[must_use]
     pub fn new(cid: Cid) -> Self {
         let bytes = if cid.codec() == cid::RAW { LEAF_BYTES } else { NODE_BYTES };
-        Self { cid, bytes, whereabouts: Whereabouts::default() }
+        Self { cid, bytes, whereabouts: ReplicaLocations::default() }
     }
 }
 
@@ -175,7 +175,7 @@ impl Fetcher {
     pub fn wanted(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         match self.here(&wanted.cid)? {
             Some(data) => Ok(data),
-            None => self.calls.bridge.block_on(Arc::clone(self).bring(wanted.clone())),
+            None => self.calls.bridge.block_on(Arc::clone(self).fetch_block(wanted.clone())),
         }
     }
 
@@ -226,7 +226,7 @@ impl Fetcher {
 
     /// Downloads a block from the backends. The download continues if the future is dropped, and
     /// always ends because backend calls have timeouts.
-    pub async fn bring(self: Arc<Self>, wanted: Wanted) -> Result<Bytes> {
+    pub async fn fetch_block(self: Arc<Self>, wanted: Wanted) -> Result<Bytes> {
         self.download(wanted, true).await
     }
 
@@ -281,7 +281,7 @@ impl Fetcher {
     }
 
     /// Returns whether any download is in flight.
-    pub fn is_bringing(&self) -> bool {
+    pub fn is_downloading(&self) -> bool {
         !self.flights.lock().is_empty()
     }
 
@@ -397,7 +397,7 @@ impl Fetcher {
     /// Downloads a block whose local copy is missing or corrupt.
     fn replace(self: &Arc<Self>, id: &Cid) -> Result<Bytes> {
         if self.is_here(id)? {
-            self.calls.bridge.block_on(Arc::clone(self).bring(Wanted::new(*id)))
+            self.calls.bridge.block_on(Arc::clone(self).fetch_block(Wanted::new(*id)))
         } else {
             self.refill(&Wanted::new(*id))
         }

@@ -22,7 +22,7 @@ use super::demand_budget::DemandBudget;
 use super::fetcher::{Fetcher, Wanted};
 use crate::backends::{BackendError, ErrorKind};
 use crate::replication::backend::registry::ReadSource;
-use crate::replication::machine::Misled;
+use crate::replication::machine::ReadFault;
 use crate::replication::scrub::suspects::Damage;
 use crate::runtime::WindowSlot;
 use crate::telemetry;
@@ -234,7 +234,7 @@ impl<'r> HedgedRead<'r> {
             Err(error) => {
                 registry.failed(&source.id, &error);
                 if error.kind == ErrorKind::NotFound && source.should_have {
-                    registry.misled(&source.id, Misled::Missing);
+                    registry.misled(&source.id, ReadFault::Missing);
                     if suspect.is_some() {
                         self.note_damage(source.clone(), suspect);
                     }
@@ -247,7 +247,7 @@ impl<'r> HedgedRead<'r> {
         if wrong {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
-            registry.misled(&source.id, Misled::WrongBytes);
+            registry.misled(&source.id, ReadFault::WrongBytes);
             self.note_damage(source, suspect);
         }
         None

@@ -16,7 +16,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     if fetcher.is_here(root)? {
         return Ok(());
     }
-    let whereabouts = shared.whereabouts(root)?;
+    let whereabouts = shared.replica_locations(root)?;
     let by_cost = whereabouts.strategy() == Some(Strategy::Cost);
     let sources = shared.registry.sources(TYPICAL_BYTES, &whereabouts, by_cost);
     let Some(source) = sources.first() else { return Ok(()) };

@@ -14,7 +14,7 @@ pub(super) fn prefer_own_store(registry: &Registry, sources: &mut [ReadSource]) 
     let is_working_store = |member: &Member| {
         node_of(&member.url) == Some(node) && member.health.state != BackendState::Degraded
     };
-    let table = registry.fleet().read();
+    let table = registry.backend_table().read();
     let found = sources.iter().position(|one| table.get(&one.id).is_some_and(is_working_store));
     drop(table);
 

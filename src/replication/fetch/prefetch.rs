@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::vec::IntoIter;
 
 use super::fetcher::{Fetcher, Wanted};
-use super::replica_locations::Whereabouts;
+use super::replica_locations::ReplicaLocations;
 use crate::content::Node;
 use crate::replication::dag_walk::children;
 use crate::replication::error::ReplicationError;
@@ -17,7 +17,7 @@ const MAX_IN_FLIGHT: usize = 16;
 /// Prefetches the blocks that a DAG walk will load next. The fetcher bounds their memory.
 pub(crate) struct DagPrefetcher<'f> {
     fetcher: &'f Arc<Fetcher>,
-    whereabouts: Whereabouts,
+    whereabouts: ReplicaLocations,
     /// A stack with the remaining children of each loaded node.
     nodes: Vec<IntoIter<(Cid, Option<u64>)>>,
     /// Blocks that were prefetched but not loaded yet.
@@ -25,7 +25,7 @@ pub(crate) struct DagPrefetcher<'f> {
 }
 
 impl<'f> DagPrefetcher<'f> {
-    pub fn new(fetcher: &'f Arc<Fetcher>, whereabouts: Whereabouts) -> Self {
+    pub fn new(fetcher: &'f Arc<Fetcher>, whereabouts: ReplicaLocations) -> Self {
         Self { fetcher, whereabouts, nodes: Vec::new(), sent: HashSet::new() }
     }
 

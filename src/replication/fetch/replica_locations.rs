@@ -9,7 +9,7 @@ use crate::types::{BackendId, Cid};
 /// The known replica locations of a file's content. The default is unknown, in which case any
 /// backend may hold its blocks.
 #[derive(Debug, Clone, Default)]
-pub struct Whereabouts(Option<Arc<Replicas>>);
+pub struct ReplicaLocations(Option<Arc<Replicas>>);
 
 #[derive(Debug)]
 struct Replicas {
@@ -18,7 +18,7 @@ struct Replicas {
     strategy: Strategy,
 }
 
-impl Whereabouts {
+impl ReplicaLocations {
     /// Creates the locations from the good replicas on backends. An empty list means unknown.
     pub(crate) fn new(root: Cid, copies: Vec<(BackendId, Holds)>, strategy: Strategy) -> Self {
         if copies.is_empty() {

@@ -157,7 +157,7 @@ impl BackendCollector {
     ) -> Result<Collected> {
         let result = self.run_pass(id, mode, setting, progress);
         if matches!(mode, CollectMode::Delete(_)) {
-            self.shared.registry.upkeep.note(id, Topic::Collection, &result);
+            self.shared.registry.maintenance_failures.note(id, Topic::Collection, &result);
         }
         result
     }
@@ -300,8 +300,8 @@ impl Pass<'_> {
     fn refuse(&self, mode: CollectMode) -> Result<()> {
         let can = self.backend.capabilities();
         let others_write = {
-            let fleet = self.shared.registry.fleet().read();
-            fleet.get(self.id).is_some_and(|member| !member.settings.collect)
+            let backend_table = self.shared.registry.backend_table().read();
+            backend_table.get(self.id).is_some_and(|member| !member.settings.collect)
         };
         if others_write && self.setting == CollectSetting::Obey {
             return Err(self.refusal("its URL sets `collect=0`"));
@@ -310,8 +310,8 @@ impl Pass<'_> {
             return Err(self.refusal("it cannot list or delete blocks"));
         }
         let set_so = {
-            let fleet = self.shared.registry.fleet().read();
-            fleet.get(self.id).is_some_and(|member| member.record.read_only)
+            let backend_table = self.shared.registry.backend_table().read();
+            backend_table.get(self.id).is_some_and(|member| member.record.read_only)
         };
         if matches!(mode, CollectMode::Delete(_)) && (can.read_only || set_so) {
             return Err(self.refusal("it is read-only"));
@@ -380,7 +380,7 @@ impl Pass<'_> {
         self.checkpointer.note_awaited(sequence);
         let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
         let has_no_room = || {
-            let places = self.shared.registry.places();
+            let places = self.shared.registry.locations();
             places.get(self.id).is_some_and(|place| place.state == BackendState::Full)
                 && !self.checkpointer.is_using_reserve(self.id)
         };
@@ -439,7 +439,7 @@ impl Pass<'_> {
 
     /// Returns whether a policy keeps any referenced content off the backend.
     fn holds_only_a_share(&self) -> Result<bool> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         if !places.gets_every_file(self.id, &self.shared.policies.base()) {
             return Ok(true);
         }
@@ -466,7 +466,7 @@ impl Pass<'_> {
         let mut spared = Mark::new(blocks / 8);
         self.mark_names(&mut mark)?;
         let in_hand: HashSet<Cid> =
-            self.shared.machine.lanes().lock().all_in_hand().into_iter().collect();
+            self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
         let mut lost = HashSet::new();
         for root in &in_hand {
             self.mark_unless_lost(&mut mark, root, namespace.content(root)?.as_ref(), &mut lost)?;
@@ -503,7 +503,7 @@ impl Pass<'_> {
             return Err(self.refusal(reason));
         }
 
-        let retention = Retention::new(namespace, self.shared.registry.places());
+        let retention = Retention::new(namespace, self.shared.registry.locations());
         namespace.needed.each(&mut |root, needs| {
             self.check_running()?;
             if retention.is_kept_on(self.id, root, needs)?
@@ -752,7 +752,7 @@ impl Pass<'_> {
         let mut all = HashSet::new();
         for roots in roots.chunks(CONFIRM_BATCH) {
             let confirmed = executor::confirm(self.shared, self.id, roots)?;
-            let places = self.shared.registry.places();
+            let places = self.shared.registry.locations();
             let moment = self.shared.machine.moment(&places);
             for root in roots {
                 let Some(record) = self.shared.namespace.content(root)? else { continue };

@@ -30,7 +30,7 @@ impl BackendCollector {
     /// Returns the backend if it takes writes now.
     fn writable(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, BackendCalls)> {
         let (backend, down) = self.shared.registry.get_with_cancel(id)?;
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let takes_writes = places.get(id).is_some_and(|place| place.available && !place.paused);
         (takes_writes && !backend.capabilities().read_only)
             .then(|| (backend, self.shared.calls.until(down)))

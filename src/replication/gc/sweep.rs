@@ -11,7 +11,7 @@ use crate::backends::Layout;
 use crate::content::{Node, inline_block, parse_node};
 use crate::metadata::ContentRecord;
 use crate::replication::error::Result;
-use crate::replication::machine::LetGo;
+use crate::replication::machine::DeletionCheck;
 use crate::runtime::{failpoint, in_parallel};
 use crate::types::{Cid, cid};
 
@@ -265,7 +265,7 @@ impl Sweep<'_> {
     /// removes that pin's replica record in a transaction.
     fn may_delete(&self, id: &Cid, released: &[Cid], changed: &mut bool) -> Result<bool> {
         let found = self.pass.shared.machine.let_go(id, self.pass.id)?;
-        *changed |= found == LetGo::Changed;
-        Ok(found != LetGo::Wanted || released.contains(id))
+        *changed |= found == DeletionCheck::Changed;
+        Ok(found != DeletionCheck::Wanted || released.contains(id))
     }
 }

@@ -48,7 +48,7 @@ impl<'e> Evacuation<'e> {
 
     /// Counts the versions that would have no replica without `locations`.
     pub fn only_at(&self, locations: &[BackendId]) -> Result<VersionTally, MetadataError> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let remains = |id: &BackendId| {
             !locations.contains(id) && places.get(id).is_some_and(Candidate::holds_copies)
         };
@@ -75,7 +75,7 @@ impl<'e> Evacuation<'e> {
         from: &BackendId,
         successor: Option<&BackendId>,
     ) -> Result<Round, MetadataError> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let is_readable = places.get(from).is_some_and(|place| place.readable);
 
         let mut round = Round::default();

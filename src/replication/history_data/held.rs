@@ -12,7 +12,7 @@ use super::rounds::{Round, copy_in_rounds};
 use super::upload::upload;
 use crate::metadata::{ContentRecord, MetadataError, Need};
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{DomainSet, Places, Wanted, choose};
+use crate::replication::machine::{DomainSet, Locations, Wanted, choose};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
@@ -55,7 +55,7 @@ impl HeldCopies {
             return Ok(());
         }
 
-        let places = shared.registry.places();
+        let places = shared.registry.locations();
         let backends = places.all.iter().filter(|place| !place.id.is_local() && place.takes(0));
         let occasion = (held, backends.map(|place| place.id.clone()).collect());
         let is_new = occasion != self.last_occasion && shared.namespace.stats().queued == 0;
@@ -80,7 +80,7 @@ fn run_pass(shared: &Shared) -> Result<()> {
 }
 
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {
-    let places = shared.registry.places();
+    let places = shared.registry.locations();
     let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
     let mut round = Round::default();
 
@@ -108,7 +108,7 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
 /// Returns the backends that would get a copy if a file referred to the content.
 fn destinations(
     shared: &Shared,
-    places: &Places,
+    places: &Locations,
     root: &Cid,
     record: &ContentRecord,
 ) -> BTreeSet<usize> {

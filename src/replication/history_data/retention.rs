@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::metadata::{ContentRecord, MetadataError, Namespace, Need, PinState};
-use crate::replication::machine::Places;
+use crate::replication::machine::Locations;
 use crate::store::MarkSet;
 use crate::types::{BackendId, Cid};
 
@@ -15,7 +15,7 @@ const NEEDED_SET_BYTES: u64 = 8 << 20;
 /// The rules of retention, for one state of the locations.
 pub(crate) struct Retention<'r> {
     namespace: &'r Namespace,
-    places: Arc<Places>,
+    places: Arc<Locations>,
 }
 
 fn has_copy_at(record: &ContentRecord, id: &BackendId) -> bool {
@@ -23,7 +23,7 @@ fn has_copy_at(record: &ContentRecord, id: &BackendId) -> bool {
 }
 
 impl<'r> Retention<'r> {
-    pub fn new(namespace: &'r Namespace, places: Arc<Places>) -> Self {
+    pub fn new(namespace: &'r Namespace, places: Arc<Locations>) -> Self {
         Self { namespace, places }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::metadata::{ContentRecord, MetadataError};
 use crate::replication::error::Result;
-use crate::replication::machine::{DomainSet, Places, Wanted, choose};
+use crate::replication::machine::{DomainSet, Locations, Wanted, choose};
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
@@ -52,7 +52,7 @@ pub(super) fn copy_in_rounds(
 /// Returns the number of the backend that would get the only copy of a content.
 pub(super) fn one_backend_for(
     shared: &Shared,
-    places: &Places,
+    places: &Locations,
     root: &Cid,
     record: &ContentRecord,
     preferred: Option<&BackendId>,

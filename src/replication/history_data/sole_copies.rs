@@ -13,7 +13,7 @@ use super::rounds::{Round, copy_in_rounds, one_backend_for};
 use super::upload::upload;
 use crate::metadata::{ContentRecord, MetadataError, Need};
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::Places;
+use crate::replication::machine::Locations;
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
@@ -44,7 +44,7 @@ impl SoleCopies {
 
     /// Returns whether any backend would take a content now.
     pub fn can_upload(&self, root: &Cid, record: &ContentRecord) -> bool {
-        destination(&self.shared, &self.shared.registry.places(), root, record).is_some()
+        destination(&self.shared, &self.shared.registry.locations(), root, record).is_some()
     }
 
     /// Starts a pass. Returns false if one is already running.
@@ -99,7 +99,7 @@ fn is_sole_copy(
 
 fn destination(
     shared: &Shared,
-    places: &Places,
+    places: &Locations,
     root: &Cid,
     record: &ContentRecord,
 ) -> Option<usize> {
@@ -108,7 +108,7 @@ fn destination(
 }
 
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {
-    let places = shared.registry.places();
+    let places = shared.registry.locations();
     let mut round = Round::default();
 
     shared.namespace.needed.each_in_points(&mut |root, needs| {

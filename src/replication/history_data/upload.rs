@@ -68,7 +68,7 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
 
 /// Returns a task for each content that the backend can take now.
 fn tasks_for(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<Vec<Task>> {
-    let places = shared.registry.places();
+    let places = shared.registry.locations();
     let mut tasks = Vec::new();
     for root in roots {
         let Some(record) = shared.namespace.content(root)? else { continue };

@@ -26,7 +26,7 @@ use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::backend::status::BackendState;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Candidate, Places};
+use crate::replication::machine::{Candidate, Locations};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
@@ -104,7 +104,7 @@ impl WholePoints {
 
     /// Returns the point that a recovery from the backend alone is known to reach.
     pub fn restorable_from(&self, id: &BackendId) -> Result<Option<RestorePoint>, MetadataError> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let Some(place) = places.get(id) else { return Ok(None) };
 
         let points = self.namespace().points.list();
@@ -127,7 +127,7 @@ impl WholePoints {
 
     /// Returns whether a new point could become the whole point of some backend at once.
     pub fn has_caught_up_backend(&self) -> Result<bool> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let points = self.namespace().points.list();
         let is_empty = self.namespace().stats().files == 0;
 
@@ -144,7 +144,7 @@ impl WholePoints {
     /// Makes the newest point the whole point of each backend that already has its data.
     pub fn advance_now(&self) -> Result<()> {
         let mut pursuits = self.pursuits.lock();
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
 
         for place in self.ready_backends(&places) {
             let points = self.namespace().points.list();
@@ -163,7 +163,7 @@ impl WholePoints {
     /// periodic points.
     pub fn step(&self, interval: Duration) -> Result<()> {
         let mut pursuits = self.pursuits.lock();
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let points = self.namespace().points.list();
         pursuits.retain(|id, _| places.get(id).is_some());
 
@@ -218,14 +218,14 @@ impl WholePoints {
     }
 
     /// Returns the backends that are to hold every file, and whose replica records can be trusted.
-    fn ready_backends<'p>(&self, places: &'p Places) -> Vec<&'p Candidate> {
+    fn ready_backends<'p>(&self, places: &'p Locations) -> Vec<&'p Candidate> {
         let registry = &self.shared.registry;
         if registry.write_refusal().is_some() || registry.is_passive() {
             return Vec::new();
         }
 
         let policy = self.shared.policies.base();
-        let being_checked = registry.fleet().read().returned();
+        let being_checked = registry.backend_table().read().returned();
         let is_ready = |place: &&Candidate| {
             !place.id.is_local()
                 && place.readable
@@ -239,7 +239,7 @@ impl WholePoints {
     }
 
     /// Returns what a backend lacks of the files that have changed since a point.
-    fn missing(&self, places: &Places, id: &BackendId, point: u64) -> Result<Missing> {
+    fn missing(&self, places: &Locations, id: &BackendId, point: u64) -> Result<Missing> {
         let namespace = self.namespace();
         let mut missing = Missing::default();
         if namespace.points.is_current(point)? {
@@ -326,7 +326,7 @@ fn outpaced(id: &BackendId) -> String {
 /// One step of one backend towards its goal.
 struct Step<'s> {
     whole: &'s WholePoints,
-    places: &'s Places,
+    places: &'s Locations,
     place: &'s Candidate,
     points: &'s Points,
     interval: Duration,

@@ -1,6 +1,6 @@
 //! Decides whether a set of backends satisfies an acknowledgement.
 
-use crate::replication::machine::{Candidate, LevelProgress, Places};
+use crate::replication::machine::{Candidate, LevelProgress, Locations};
 use crate::replication::policy::{Policy, Strategy};
 
 /// The copies of a record that a caller waits for.
@@ -13,7 +13,7 @@ pub(crate) struct Quorum {
 
 impl Quorum {
     /// Returns the number of failure domains that the policy's level needs.
-    pub(super) fn level_copies(&self, places: &Places) -> usize {
+    pub(super) fn level_copies(&self, places: &Locations) -> usize {
         LevelProgress::of(None, &self.policy, places).want
     }
 

@@ -147,7 +147,7 @@ impl Journal {
                 pace,
             })
         };
-        let places = registry.places();
+        let places = registry.locations();
         places.all.iter().filter(|one| one.available && one.durable).filter_map(target).collect()
     }
 
@@ -166,7 +166,7 @@ impl Journal {
         expected: &[Target],
         quorum: &Quorum,
     ) -> Vec<Requirement> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let requirement = |kind, want| {
             let held = stored.iter().map(|target| &target.id);
             let all = held.clone().chain(expected.iter().map(|target| &target.id));
@@ -200,7 +200,7 @@ impl Journal {
         let peers = self.workers().filter(|_| quorum.with_metadata)?;
         let workers = peers.copies_of(ticket.record);
         let backends = stored.iter().map(|target| &target.id);
-        let devices = domains_of(&self.shared.registry.places(), backends, Domain::Device).len();
+        let devices = domains_of(&self.shared.registry.locations(), backends, Domain::Device).len();
         let reachable = devices + workers.reachable;
         let want = self.checkpointer.quorum_with(&quorum.policy, workers.reachable).min(reachable);
         Some(Requirement::new(devices + workers.stored, want, reachable))
@@ -211,7 +211,7 @@ impl Journal {
         let streams = self.checkpointer.streams();
         let records: u64 =
             self.targets().iter().filter_map(|one| streams.run_at(one)).map(|run| run.stored).sum();
-        let locations = self.shared.registry.places();
+        let locations = self.shared.registry.locations();
         let members = self.shared.registry.voting.in_sync().len() as u64;
         members
             + records
@@ -259,7 +259,7 @@ impl Journal {
         if self.shared.registry.voting.is_enforced() {
             return quorum.policy.level != Level::LocalDurability;
         }
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         quorum.level_copies(&places) > usize::from(places.local_replica().is_some())
             && self.suffice(&self.targets(), quorum)
     }
@@ -276,7 +276,7 @@ impl Journal {
                 || times.is_slow_for(&place.id, bytes, Instant::now());
             !place.available || !is_slow || bytes * 2 < leaf_bytes
         };
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let total = self.bytes() + bytes;
         let mut backends = places.all.iter().filter(|place| !place.id.is_local());
         total < MAX_BYTES
@@ -294,7 +294,7 @@ impl Journal {
         let now = shared.clock.now();
         Ok(shared.namespace.content(root)?.map(|mut record| {
             record.copies.retain(|copy| !is_aged(copy, age, now));
-            let places = shared.registry.places();
+            let places = shared.registry.locations();
             let progress = LevelProgress::of_write(&record, policy, &places);
             let awaited = shared.registry.voting.awaited();
             // A dead member stays in the set until another store is filled, which waits for the chains.
@@ -534,20 +534,21 @@ impl Journal {
             run.is_some_and(|run| run.after <= chain.after)
         };
         let is_writable = |place: &&Candidate| !place.id.is_local() && place.available;
-        self.shared.registry.places().all.iter().filter(is_writable).all(has_chain)
+        self.shared.registry.locations().all.iter().filter(is_writable).all(has_chain)
     }
 
     /// Returns the age of the oldest change to the tree that no backend has.
     pub fn lag(&self) -> Duration {
         let held = |id: &BackendId| self.checkpointer.held_by(id);
-        let checkpoints = self.shared.registry.places().all.iter().map(|one| held(&one.id)).max();
+        let checkpoints =
+            self.shared.registry.locations().all.iter().map(|one| held(&one.id)).max();
         let records = self.targets().iter().filter_map(|one| self.usable_record(one)).max();
         self.shared.namespace.journal.change_lag(checkpoints.max(records).unwrap_or(0))
     }
 
     /// Returns the shortest `gather=` of the backends that take records now, if there are any.
     pub fn batching_delay(&self) -> Option<Duration> {
-        let places = self.shared.registry.places();
+        let places = self.shared.registry.locations();
         let delay = |target: &Target| places.get(&target.id).and_then(|one| one.settings.gather);
         self.ready_targets().iter().map(|target| delay(target).unwrap_or(DEFAULT_DELAY)).min()
     }

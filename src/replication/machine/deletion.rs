@@ -6,7 +6,7 @@ use crate::types::{BackendId, Cid};
 
 /// Whether a root may be deleted from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LetGo {
+pub enum DeletionCheck {
     /// The content is referenced, possibly by a new write.
     Wanted,
     /// The content is unreferenced and has no replica recorded on the backend.
@@ -22,21 +22,21 @@ impl Machine {
     ///
     /// # Errors
     /// Fails on a metadata error, in which case nothing may be deleted.
-    pub fn let_go(&self, root: &Cid, id: &BackendId) -> Result<LetGo, MetadataError> {
-        let Some(record) = self.namespace.content(root)? else { return Ok(LetGo::Gone) };
+    pub fn let_go(&self, root: &Cid, id: &BackendId) -> Result<DeletionCheck, MetadataError> {
+        let Some(record) = self.namespace.content(root)? else { return Ok(DeletionCheck::Gone) };
         if record.refs > 0 {
-            return Ok(LetGo::Wanted);
+            return Ok(DeletionCheck::Wanted);
         }
-        let mut found = LetGo::Gone;
+        let mut found = DeletionCheck::Gone;
         let held =
             |copy: &&mut CopyRecord| copy.backend == *id && copy.state != CopyState::Released;
         self.namespace.update_contents(&[*root], &mut |_, record, _| {
-            found = if record.refs > 0 { LetGo::Wanted } else { LetGo::Gone };
-            if found == LetGo::Gone
+            found = if record.refs > 0 { DeletionCheck::Wanted } else { DeletionCheck::Gone };
+            if found == DeletionCheck::Gone
                 && let Some(copy) = record.copies.iter_mut().find(held)
             {
                 copy.state = CopyState::Released;
-                found = LetGo::Changed;
+                found = DeletionCheck::Changed;
             }
         })?;
         Ok(found)

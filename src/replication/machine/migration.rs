@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::migration_job::{FillLevel, MigrationJob, MoveReport};
-use super::planning::locations::{Places, Standing};
+use super::planning::locations::{Locations, Standing};
 use super::planning::migration_set::{Moves, WINDOW};
 use super::planning::migration_stage::Stage;
 use super::planning::planner::{Content, Moment};
@@ -30,7 +30,7 @@ const IMBALANCE_PERCENT: u64 = 5;
 
 /// Returns the excess or deficit of each backend in an unbalanced tier. Fair shares are
 /// proportional to capacity.
-fn levels(places: &Places, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
+fn levels(places: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
     let mut tiers: BTreeMap<Option<&str>, Vec<(&BackendId, u128, u128)>> = BTreeMap::new();
     for place in &places.all {
         if place.id.is_local() || !place.available || place.draining || !place.durable {
@@ -91,7 +91,7 @@ impl Machine {
     fn set_pairs(&self, migrations: &BTreeMap<u32, MigrationJob>) {
         let whole = migrations.values().filter(|one| one.record.below.is_none());
         let pairs = whole.filter_map(|one| one.record.from.clone().zip(one.record.to.clone()));
-        self.fleet.write().change_moves(|moves| moves.set_pairs(pairs.collect()));
+        self.backend_table.write().change_moves(|moves| moves.set_pairs(pairs.collect()));
     }
 
     /// Returns the active migration jobs, each with the report of its latest scan.
@@ -145,8 +145,10 @@ impl Machine {
         if ended.record.kind == MoveKind::Replace {
             return Ok(());
         }
-        let dropped: Vec<Cid> = self.fleet.read().moves().contents().copied().collect();
-        self.fleet.write().change_moves(|moves| dropped.iter().for_each(|root| moves.drop(root)));
+        let dropped: Vec<Cid> = self.backend_table.read().moves().contents().copied().collect();
+        self.backend_table
+            .write()
+            .change_moves(|moves| dropped.iter().for_each(|root| moves.drop(root)));
         drop(migrations);
         self.settle_all(&dropped)
     }
@@ -156,7 +158,7 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be read.
     pub fn survey_move(&self, record: &MoveRecord) -> Result<MoveReport, MetadataError> {
-        let places = self.places();
+        let places = self.locations();
         let mut one = MigrationJob::new(record.clone());
         let moment = self.moment(&places);
         one.levels = levels(&places, &self.namespace.stats().backends);
@@ -272,12 +274,12 @@ impl Machine {
     }
 
     fn fill(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
-        let places = self.places();
+        let places = self.locations();
         let moment = self.moment(&places);
         let mut moves = Moves::clone(&places.moves);
         let mut changed = self.prune(one, &mut moves, &moment)?;
         let now = self.clock.now();
-        let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
+        let rests = one.stalled_at.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
         if !one.running && moves.is_empty() && !rests {
             one.running = true;
             (one.after, one.added, one.now) = (None, 0, MoveReport::default());
@@ -308,14 +310,14 @@ impl Machine {
                 one.running = false;
                 let idle = one.now.waits.is_empty() && whole;
                 one.now.finished = one.added == 0 && moves.is_empty() && idle;
-                one.rested = (one.added == 0).then_some(now);
+                one.stalled_at = (one.added == 0).then_some(now);
             }
             one.last = one.now.clone();
         }
         if !changed.is_empty() {
-            self.fleet.write().change_moves(|kept| *kept = moves);
+            self.backend_table.write().change_moves(|kept| *kept = moves);
             self.settle_all(&changed)?;
-            self.lanes.lock().request_scan(false);
+            self.queues.lock().request_scan(false);
         }
         Ok(())
     }
@@ -354,19 +356,19 @@ impl Machine {
     /// other locations hold all of its contents.
     fn replace_some(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
         let Some(from) = one.record.from.clone() else { return Ok(()) };
-        let places = self.places();
+        let places = self.locations();
         let (copies, bytes) =
             self.namespace.stats().backends.get(&from).copied().unwrap_or_default();
         let mut report = MoveReport { contents: copies, bytes, ..MoveReport::default() };
         report.finished = copies == 0;
         let source_lost = places.get(&from).is_none_or(|place| place.given_up);
         let now = self.clock.now();
-        let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
+        let rests = one.stalled_at.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
         if copies > 0 && source_lost && rests {
             return Ok(());
         }
         if copies > 0 && source_lost {
-            one.rested = Some(now);
+            one.stalled_at = Some(now);
             (report.contents, report.bytes) = self.count_dependent_on(&from, &places)?;
             report.finished = report.contents == 0;
             if !report.finished {
@@ -385,7 +387,7 @@ impl Machine {
     fn count_dependent_on(
         &self,
         gone: &BackendId,
-        places: &Places,
+        places: &Locations,
     ) -> Result<(u64, u64), MetadataError> {
         let mut contents = 0;
         let mut bytes = 0;
@@ -468,7 +470,7 @@ impl Machine {
     }
 }
 
-impl super::backend::table::Fleet {
+impl super::backend::table::BackendTable {
     /// Returns the set of replicas being migrated.
     #[must_use]
     pub fn moves(&self) -> Arc<Moves> {

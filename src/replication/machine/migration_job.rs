@@ -30,7 +30,7 @@ pub(super) struct MigrationJob {
     pub(super) added: u64,
     pub(super) now: MoveReport,
     pub(super) last: MoveReport,
-    pub(super) rested: Option<Timestamp>,
+    pub(super) stalled_at: Option<Timestamp>,
     pub(super) levels: Vec<FillLevel>,
 }
 
@@ -43,7 +43,7 @@ impl MigrationJob {
             added: 0,
             now: MoveReport::default(),
             last: MoveReport::default(),
-            rested: None,
+            stalled_at: None,
             levels: Vec::new(),
         }
     }

@@ -7,7 +7,7 @@
 //! numbers from a seed.
 //!
 //! Locking: other locks may be taken while holding `stepping`, `migrations`, `recording` or
-//! `saving`. The rest are meant to be held alone: `ended`, `fleet`, `lanes`, `sweep`,
+//! `saving`. The rest are meant to be held alone: `ended`, `backend_table`, `queues`, `sweep`,
 //! `verifications`, `random`, `asked`, `samples`, `watched` and `options`.
 
 pub(super) mod backend;
@@ -26,35 +26,42 @@ mod verification;
 
 pub use self::backend::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
 pub use self::backend::member::{Facts, Member};
-pub use self::backend::monthly_usage::{Spent, month_of};
+pub use self::backend::monthly_usage::{MonthlyUsage, month_of};
 pub use self::backend::read_order::{Holds, Source, order};
-pub use self::backend::read_stats::{Doubt, Misled, Speed, Trust};
+pub use self::backend::read_stats::{PenaltyScore, ReadFault, Speed, Trust};
 pub(crate) use self::backend::shared_disks::SharedDisks;
 pub(crate) use self::backend::table::BackendAccess;
-pub use self::backend::table::Fleet;
-pub use self::deletion::LetGo;
+pub use self::backend::table::BackendTable;
+pub use self::deletion::DeletionCheck;
 pub use self::migration_job::MoveReport;
 pub(crate) use self::planning::acknowledgement::domains_of;
 pub use self::planning::acknowledgement::{Decision, Requirement, Waiter};
 pub use self::planning::forecast::{Forecast, Step, forecast};
 pub use self::planning::job::{Job, Plan};
 pub use self::planning::level::LevelProgress;
-pub use self::planning::locations::{Candidate, CopyCounts, DomainSet, Places, Standing};
+pub use self::planning::locations::{Candidate, CopyCounts, DomainSet, Locations, Standing};
 pub use self::planning::migration_set::{Moves, WINDOW};
 pub use self::planning::migration_stage::Stage;
 pub use self::planning::outcome::{Outcome, apply};
 pub use self::planning::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
 pub use self::planning::planner::{Content, Dirty, Moment, Verdict, is_aged, passed_over, plan};
 pub(crate) use self::queue::backend_queues::EXPRESS_WORKER;
-pub use self::queue::backend_queues::{Lanes, Taken, Work};
+pub use self::queue::backend_queues::{BackendQueues, Taken, Work};
 pub(crate) use self::queue::batching::LONG_DELAY;
 pub use self::queue::pace::Pace;
 pub use self::queue::rate_limit::Bucket;
 pub use self::queue::task::Task;
 pub(super) use self::queue_control::CANCELLED;
-pub use self::state::{Machine, MachineOptions, Turn};
-pub use self::survey::{Ailing, Proven, Stuck};
+pub use self::state::{Machine, MachineOptions, Tick};
+pub use self::survey::{Stuck, SurveyCounts, VerificationCounts};
 pub use self::time::{apart, plus, since};
+
+// The names under which earlier releases exported these types.
+pub use self::{
+    BackendQueues as Lanes, BackendTable as Fleet, DeletionCheck as LetGo, Locations as Places,
+    MonthlyUsage as Spent, PenaltyScore as Doubt, ReadFault as Misled, SurveyCounts as Ailing,
+    Tick as Turn, VerificationCounts as Proven,
+};
 
 #[cfg(test)]
 mod tests;

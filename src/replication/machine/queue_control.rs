@@ -22,15 +22,15 @@ impl Machine {
     /// Applies changed pause flags. Tasks for paused backends are replanned, and work for resumed
     /// backends becomes due.
     pub fn pauses_changed(&self) {
-        let places = self.places();
-        let mut lanes = self.lanes.lock();
+        let places = self.locations();
+        let mut queues = self.queues.lock();
         for place in &places.all {
-            lanes.pause(&place.id, place.paused);
+            queues.pause(&place.id, place.paused);
             if place.paused {
-                lanes.empty(&place.id);
+                queues.empty(&place.id);
             }
         }
-        lanes.request_scan(true);
+        queues.request_scan(true);
     }
 
     /// Clears the retry delays and cancellations of `roots` and plans them immediately. Contents
@@ -39,7 +39,7 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn retry(&self, roots: &[Cid]) -> Result<(), MetadataError> {
-        let places = self.places();
+        let places = self.locations();
         let moment = self.moment(&places);
         {
             let _one = self.recording.lock();
@@ -53,7 +53,7 @@ impl Machine {
                 self.settle(root, record, row, &moment, None);
             })?;
         }
-        self.lanes.lock().submit(roots);
+        self.queues.lock().submit(roots);
         Ok(())
     }
 
@@ -95,7 +95,7 @@ impl Machine {
             })?;
         }
         if cancelled {
-            self.lanes.lock().withdraw(root);
+            self.queues.lock().withdraw(root);
         }
         Ok(cancelled)
     }
@@ -111,18 +111,18 @@ impl Machine {
         (root, record): (&Cid, &ContentRecord),
         watch: bool,
     ) -> bool {
-        let places = self.places();
+        let places = self.locations();
         if ids.iter().any(|id| places.get(id).is_none_or(|place| place.paused)) {
             return false;
         }
         let task = Task { root: *root, bytes: record.stored_bytes(), job };
         let tasks: Vec<(BackendId, Task)> = ids.iter().map(|id| (id.clone(), task)).collect();
-        let mut lanes = self.lanes.lock();
-        if lanes.is_busy(root) || self.watched.lock().contains_key(root) {
+        let mut queues = self.queues.lock();
+        if queues.is_busy(root) || self.watched.lock().contains_key(root) {
             return false;
         }
-        lanes.assign(Risk::of(record, None), &tasks);
-        let taken = lanes.in_hand(root) > 0;
+        queues.assign(Risk::of(record, None), &tasks);
+        let taken = queues.in_hand(root) > 0;
         if taken && watch {
             self.watched.lock().insert(*root, Vec::new());
         }
@@ -159,13 +159,13 @@ impl Machine {
     /// Returns whether the planner has no job to run for the content now.
     #[must_use]
     pub fn is_stuck(&self, root: &Cid, record: &ContentRecord) -> bool {
-        let places = self.places();
+        let places = self.locations();
         !matches!(self.plan(root, record, &self.moment(&places)).plan, Plan::Act(_))
     }
 
     /// Returns whether the content is awaiting planning, queued or running.
     #[must_use]
     pub fn is_busy(&self, root: &Cid) -> bool {
-        self.lanes.lock().is_busy(root)
+        self.queues.lock().is_busy(root)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::backend::table::BackendAccess;
 use super::planning::job::{Job, Plan};
-use super::planning::locations::{Candidate, Places, Standing};
+use super::planning::locations::{Candidate, Locations, Standing};
 use super::planning::outcome::{Outcome, apply};
 use super::planning::planner::{Content, Moment, Verdict, plan};
 use super::queue::scans::{Scan, Scanned};
@@ -64,23 +64,23 @@ impl Machine {
     }
 
     pub(super) fn plan_due(&self) -> Result<(), MetadataError> {
-        let roots = self.lanes.lock().take_incoming(PLAN_BATCH);
+        let roots = self.queues.lock().take_incoming(PLAN_BATCH);
         self.plan_all(&roots)?;
         let start = self.clock.now();
-        let Some(scan) = self.lanes.lock().scans().begin(start) else { return Ok(()) };
+        let Some(scan) = self.queues.lock().scans().begin(start) else { return Ok(()) };
         let scanned = self.scan(scan);
         let now = self.clock.now();
-        let mut lanes = self.lanes.lock();
+        let mut queues = self.queues.lock();
         match scanned {
             Ok(scanned) => {
-                lanes.scans().end(scan, now, since(start, now), &scanned);
+                queues.scans().end(scan, now, since(start, now), &scanned);
                 if scanned.incomplete {
-                    lanes.left_out();
+                    queues.left_out();
                 }
                 Ok(())
             }
             Err(error) => {
-                lanes.scans().failed(scan, now, since(start, now));
+                queues.scans().failed(scan, now, since(start, now));
                 Err(error)
             }
         }
@@ -90,7 +90,7 @@ impl Machine {
         if roots.is_empty() {
             return Ok(());
         }
-        let places = self.places();
+        let places = self.locations();
         let mut settled = Vec::new();
         for root in roots {
             if !self.plan_one(root, &places, false)? {
@@ -104,7 +104,7 @@ impl Machine {
     ///
     /// Backends in retry backoff are skipped unless `hurry` is set. A content requested through
     /// `ask_for` ignores the backoff and has its aged replicas audited.
-    fn plan_one(&self, root: &Cid, places: &Places, hurry: bool) -> Result<bool, MetadataError> {
+    fn plan_one(&self, root: &Cid, places: &Locations, hurry: bool) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(true) };
         if record.refs == 0 {
             return Ok(true);
@@ -124,7 +124,7 @@ impl Machine {
         root: &Cid,
         (record, row): (&ContentRecord, Option<&QueueRecord>),
         plan: Plan,
-        (places, moment): (&Places, &Moment<'_>),
+        (places, moment): (&Locations, &Moment<'_>),
         hurry: bool,
     ) -> bool {
         let (mut jobs, planned) = match plan {
@@ -135,7 +135,7 @@ impl Machine {
         if let Some(row) = row.filter(|_| !hurry && !asked)
             && let Some(later) = self.withhold(&mut jobs, row, moment.now)
         {
-            self.lanes.lock().due_at(later);
+            self.queues.lock().due_at(later);
         }
         if asked {
             let policy = self.policy_of(record);
@@ -185,13 +185,13 @@ impl Machine {
     /// it is replanned.
     fn is_asked_for(&self, root: &Cid) -> bool {
         let mut asked = self.asked.lock();
-        !asked.is_empty() && self.lanes.lock().in_hand(root) == 0 && asked.remove(root)
+        !asked.is_empty() && self.queues.lock().in_hand(root) == 0 && asked.remove(root)
     }
 
     /// Queues verification of the replicas whose last check is too old to justify collecting a
     /// released replica.
     pub(crate) fn verify_others(&self, root: &Cid, record: &ContentRecord) {
-        let places = self.places();
+        let places = self.locations();
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
         let unproven = content.unproven(&self.moment(&places));
@@ -208,7 +208,7 @@ impl Machine {
         downloaded: &HashSet<Cid>,
     ) -> Result<HashSet<Cid>, MetadataError> {
         let roots: Vec<Cid> = confirmed.keys().copied().collect();
-        let places = self.places();
+        let places = self.locations();
         let moment = self.moment(&places);
         let mut may = HashSet::new();
         let _one = self.recording.lock();
@@ -232,7 +232,7 @@ impl Machine {
 
     /// Queues as many verifications as are needed to evict the content.
     pub(crate) fn verify_for_eviction(&self, root: &Cid, record: &ContentRecord) {
-        let places = self.places();
+        let places = self.locations();
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
         let jobs: Vec<_> = content
@@ -251,24 +251,24 @@ impl Machine {
         record: &ContentRecord,
         risk: Risk,
         jobs: Vec<(BackendId, Job)>,
-        places: &Places,
+        places: &Locations,
     ) {
         let bytes = record.stored_bytes();
         let held = |id: &BackendId| places.get(id).is_some_and(|place| place.paused);
-        let may_write = self.fleet.read().access() == BackendAccess::Write;
+        let may_write = self.backend_table.read().access() == BackendAccess::Write;
         let allowed = |id: &BackendId, job: Job| {
             may_write || id.is_local() || matches!(job, Job::Verify | Job::Audit)
         };
         let jobs = jobs.into_iter().filter(|(id, job)| !held(id) && allowed(id, *job));
         let tasks: Vec<(BackendId, Task)> =
             jobs.map(|(id, job)| (id, Task { root: *root, bytes, job })).collect();
-        self.lanes.lock().assign(risk, &tasks);
+        self.queues.lock().assign(risk, &tasks);
     }
 
     /// Enqueues the durable rows that are due, riskiest first, until the queues are full.
     fn scan(&self, Scan { whole, hurry }: Scan) -> Result<Scanned, MetadataError> {
-        let places = self.places();
-        let room = self.lanes.lock().room();
+        let places = self.locations();
+        let room = self.queues.lock().room();
         let now = self.clock.now();
         let moment = self.moment(&places);
         let mut scanned = Scanned::default();
@@ -283,7 +283,7 @@ impl Machine {
                 if self.is_stopped() {
                     return Ok(scanned);
                 }
-                if self.lanes.lock().is_busy(root) {
+                if self.queues.lock().is_busy(root) {
                     continue;
                 }
                 if scanned.taken == room {
@@ -293,7 +293,7 @@ impl Machine {
                 let Some(row) = self.namespace.queue_row(root)? else { continue };
                 scanned.looked += 1;
                 if (!hurry && row.not_before > now) || is_cancelled(&row, now) {
-                    self.lanes.lock().due_at(row.not_before);
+                    self.queues.lock().due_at(row.not_before);
                     continue;
                 }
                 let Some(record) = self.namespace.content(root)? else { continue };
@@ -306,7 +306,7 @@ impl Machine {
                         let rows = (&record, Some(&row));
                         self.enqueue_planned(root, rows, verdict.plan, (&places, &moment), hurry);
                         // A row whose queues were full does not use up the scan's budget.
-                        scanned.taken += usize::from(self.lanes.lock().is_busy(root));
+                        scanned.taken += usize::from(self.queues.lock().is_busy(root));
                     }
                 }
             }
@@ -340,7 +340,7 @@ impl Machine {
             sweep.after
         };
         let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
-        let places = self.places();
+        let places = self.locations();
         let moment = self.moment(&places);
         let mut changed = Vec::new();
         let mut due = false;
@@ -354,7 +354,7 @@ impl Machine {
                 continue;
             }
             self.queue_verifications(root, record, &places);
-            if self.lanes.lock().is_busy(root) {
+            if self.queues.lock().is_busy(root) {
                 continue;
             }
             let verdict = self.plan(root, record, &moment);
@@ -373,14 +373,14 @@ impl Machine {
             }
         }
         {
-            let mut fleet = self.fleet.write();
-            newest.iter().for_each(|(id, at)| fleet.proven(id, *at));
+            let mut backend_table = self.backend_table.write();
+            newest.iter().for_each(|(id, at)| backend_table.proven(id, *at));
         }
         self.settle_all(&changed)?;
         // The scan handles both existing and newly written rows.
         due |= !changed.is_empty();
         if due {
-            self.lanes.lock().request_scan(false);
+            self.queues.lock().request_scan(false);
         }
         let mut sweep = self.sweep.lock();
         sweep.after = page.last().filter(|_| page.len() == PAGE).map(|(root, _)| *root);
@@ -410,7 +410,7 @@ impl Machine {
         }
         let by_root: HashMap<&Cid, &Outcome> = outcomes.iter().map(|(root, o)| (root, o)).collect();
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
-        let places = self.places();
+        let places = self.locations();
         // Verifications count from their backend's `trusted_since`, so persist that first.
         self.save_backends()?;
         let moment = self.moment(&places);
@@ -469,20 +469,20 @@ impl Machine {
                 due.insert(*root, row.is_some() && waits.is_none());
             })?;
             // Schedule follow-up work, such as the next tier or a release, immediately.
-            let mut lanes = self.lanes.lock();
+            let mut queues = self.queues.lock();
             for (root, _) in outcomes {
-                lanes.follows(root, due.get(root).copied().unwrap_or(false));
+                queues.follows(root, due.get(root).copied().unwrap_or(false));
             }
         }
         self.notify_watchers(id, outcomes);
         {
-            let mut fleet = self.fleet.write();
-            fleet.proven(id, moment.now);
+            let mut backend_table = self.backend_table.write();
+            backend_table.proven(id, moment.now);
             let read = |(_, outcome): &(Cid, Outcome)| {
                 matches!(outcome, Outcome::Verified(_) | Outcome::Audited | Outcome::Bad(_))
             };
             if outcomes.iter().any(read) {
-                fleet.read(id);
+                backend_table.read(id);
             }
         }
         let audits = places.get(id).is_some_and(|place| place.settings.scrub == Scrub::Audit);
@@ -495,9 +495,9 @@ impl Machine {
             }
         }
         drop(verifications);
-        let mut lanes = self.lanes.lock();
+        let mut queues = self.queues.lock();
         if let Some(due) = first_due {
-            lanes.due_at(due);
+            queues.due_at(due);
         }
         Ok(())
     }
@@ -540,7 +540,7 @@ impl Machine {
         let row = row.get_or_insert_with(|| QueueRecord::new(now));
         let verified = u8::try_from(moment.places.verified(record, &policy));
         row.verified = verified.unwrap_or(u8::MAX).min(QueueRecord::NOT_COUNTED - 1);
-        self.lanes.lock().reorder(root, Risk::of(record, Some(row)));
+        self.queues.lock().reorder(root, Risk::of(record, Some(row)));
         if is_cancelled(row, now) {
             return;
         }
@@ -609,7 +609,7 @@ impl Machine {
         if roots.is_empty() {
             return Ok(());
         }
-        let places = self.places();
+        let places = self.locations();
         let moment = self.moment(&places);
         let _one = self.recording.lock();
         self.namespace.update_contents(roots, &mut |root, record, row| {

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::backend::table::Fleet;
+use super::backend::table::BackendTable;
 use super::migration_job::{ActiveMigrations, FinishedMigrations};
-use super::planning::locations::Places;
+use super::planning::locations::Locations;
 use super::planning::outcome::Outcome;
 use super::planning::planner::Moment;
-use super::queue::backend_queues::{Lanes, Taken};
+use super::queue::backend_queues::{BackendQueues, Taken};
 use super::queue::verifications::{SampleSchedule, VerificationQueue};
 use super::sweep::Sweep;
 use crate::backends::Micros;
@@ -74,7 +74,7 @@ impl Default for MachineOptions {
 
 /// Result of one scheduler tick.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Turn {
+pub struct Tick {
     /// Whether a backend became usable, which makes waiting work due.
     pub back: bool,
     /// Backends whose replicas stopped counting.
@@ -86,11 +86,11 @@ pub struct Turn {
 /// The replication state machine.
 pub struct Machine {
     pub(super) namespace: Arc<Namespace>,
-    pub(super) fleet: Arc<RwLock<Fleet>>,
+    pub(super) backend_table: Arc<RwLock<BackendTable>>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) options: RwLock<Arc<MachineOptions>>,
     pub(super) policies: Arc<PolicyBook>,
-    pub(super) lanes: Mutex<Lanes>,
+    pub(super) queues: Mutex<BackendQueues>,
     pub(super) sweep: Mutex<Sweep>,
     pub(super) verifications: Mutex<VerificationQueue>,
     pub(super) migrations: Mutex<ActiveMigrations>,
@@ -118,27 +118,27 @@ impl Machine {
     #[must_use]
     pub fn new(
         namespace: Arc<Namespace>,
-        fleet: Arc<RwLock<Fleet>>,
+        backend_table: Arc<RwLock<BackendTable>>,
         clock: Arc<dyn Clock>,
         options: MachineOptions,
         policies: Arc<PolicyBook>,
     ) -> Self {
         let seed = options.seed;
         let (epoch, losses) = {
-            let mut fleet = fleet.write();
-            fleet.set_ceiling(options.cost_ceiling);
-            fleet.set_held(&namespace.holdings.stored_per_backend());
-            (fleet.epoch(), fleet.losses())
+            let mut backend_table = backend_table.write();
+            backend_table.set_ceiling(options.cost_ceiling);
+            backend_table.set_held(&namespace.holdings.stored_per_backend());
+            (backend_table.epoch(), backend_table.losses())
         };
-        let mut lanes = Lanes::default();
-        lanes.request_scan(true);
+        let mut queues = BackendQueues::default();
+        queues.request_scan(true);
         Self {
             namespace,
-            fleet,
+            backend_table,
             clock,
             options: RwLock::new(Arc::new(options)),
             policies,
-            lanes: Mutex::new(lanes),
+            queues: Mutex::new(queues),
             sweep: Mutex::default(),
             verifications: Mutex::default(),
             migrations: Mutex::default(),
@@ -157,14 +157,14 @@ impl Machine {
 
     /// Returns the backend table.
     #[must_use]
-    pub fn fleet(&self) -> &RwLock<Fleet> {
-        &self.fleet
+    pub fn backend_table(&self) -> &RwLock<BackendTable> {
+        &self.backend_table
     }
 
     /// Returns the in-memory window of the queue.
     #[must_use]
-    pub fn lanes(&self) -> &Mutex<Lanes> {
-        &self.lanes
+    pub fn queues(&self) -> &Mutex<BackendQueues> {
+        &self.queues
     }
 
     /// Returns the current options.
@@ -179,19 +179,19 @@ impl Machine {
         let mut options = MachineOptions::clone(&self.options());
         change(&mut options);
         {
-            let mut fleet = self.fleet.write();
-            fleet.set_grace(grace);
-            fleet.set_ceiling(options.cost_ceiling);
+            let mut backend_table = self.backend_table.write();
+            backend_table.set_grace(grace);
+            backend_table.set_ceiling(options.cost_ceiling);
         }
         *self.options.write() = Arc::new(options);
         self.request_sweep();
-        self.lanes.lock().request_scan(false);
+        self.queues.lock().request_scan(false);
     }
 
     /// Marks the backends that have been unreachable for at least `grace` as presumed lost. Lets a
     /// caller force re-replication when automatic healing is off.
     pub fn give_up(&self, grace: Duration) {
-        self.fleet.write().give_up(grace, self.clock.now());
+        self.backend_table.write().give_up(grace, self.clock.now());
         self.request_sweep();
     }
 
@@ -206,13 +206,13 @@ impl Machine {
 
     /// Returns a snapshot of all locations.
     #[must_use]
-    pub fn places(&self) -> Arc<Places> {
-        self.fleet.read().places()
+    pub fn locations(&self) -> Arc<Locations> {
+        self.backend_table.read().locations()
     }
 
     /// Returns the planning environment for `places` at the current time.
     #[must_use]
-    pub fn moment<'m>(&self, places: &'m Places) -> Moment<'m> {
+    pub fn moment<'m>(&self, places: &'m Locations) -> Moment<'m> {
         Moment { places, now: self.clock.now(), proof_age: self.options().proof_age }
     }
 
@@ -235,7 +235,7 @@ impl Machine {
 
     /// Submits contents for planning, because their rows are new or should not wait for a scan.
     pub fn submit(&self, roots: &[Cid]) {
-        self.lanes.lock().submit(roots);
+        self.queues.lock().submit(roots);
     }
 
     /// Runs one scheduler tick: handles backend state changes, plans submitted and due contents,
@@ -243,44 +243,44 @@ impl Machine {
     ///
     /// # Errors
     /// Fails on a metadata error; the work remains due.
-    pub fn turn(&self) -> Result<Turn, MetadataError> {
+    pub fn turn(&self) -> Result<Tick, MetadataError> {
         let now = self.clock.now();
         let held = self.namespace.holdings.stored_per_backend();
         let (given_up, epoch, losses) = {
-            let mut fleet = self.fleet.write();
-            fleet.set_held(&held);
-            let given_up = fleet.tick(now);
-            (given_up, fleet.epoch(), fleet.losses())
+            let mut backend_table = self.backend_table.write();
+            backend_table.set_held(&held);
+            let given_up = backend_table.tick(now);
+            (given_up, backend_table.epoch(), backend_table.losses())
         };
         self.save_backends()?;
-        let places = self.places();
+        let places = self.locations();
         let known = |id: &BackendId| id.is_local() || places.number(id).is_some();
-        self.lanes.lock().forget_all_but(known);
-        let mut turn = Turn { given_up, ..Turn::default() };
+        self.queues.lock().forget_all_but(known);
+        let mut turn = Tick { given_up, ..Tick::default() };
         let (seen_epoch, seen_losses) = std::mem::replace(&mut *self.seen.lock(), (epoch, losses));
         if seen_epoch != epoch {
             turn.back = true;
-            self.lanes.lock().request_scan(true);
+            self.queues.lock().request_scan(true);
         }
         if seen_losses != losses || seen_epoch != epoch {
             self.request_sweep();
         }
         if self.namespace.catalog.take_requeued() {
-            self.lanes.lock().request_scan(false);
+            self.queues.lock().request_scan(false);
         }
         let done = self.plan_due();
-        self.lanes.lock().planned();
+        self.queues.lock().planned();
         done?;
         self.sample(now)?;
         turn.more =
-            self.sweep_page()? || self.search_verifications()? || self.lanes.lock().has_incoming();
+            self.sweep_page()? || self.search_verifications()? || self.queues.lock().has_incoming();
         Ok(turn)
     }
 
     /// Persists the backend records that changed.
     pub(super) fn save_backends(&self) -> Result<(), MetadataError> {
         let _one = self.saving.lock();
-        let unsaved = self.fleet.write().take_unsaved();
+        let unsaved = self.backend_table.write().take_unsaved();
         for (id, record) in unsaved {
             self.namespace.set_backend_record(&id, Some(&record))?;
         }
@@ -291,13 +291,13 @@ impl Machine {
     #[must_use]
     pub fn take(&self, id: &BackendId, worker: usize) -> Taken {
         let now = self.clock.now();
-        self.lanes.lock().take(id, worker, now)
+        self.queues.lock().take(id, worker, now)
     }
 
     /// Records that a worker finished a batch, successfully or not. Returns true if any of its
     /// contents must be replanned.
     pub fn finished(&self, id: &BackendId, roots: &[Cid]) -> bool {
-        self.lanes.lock().done(id, roots)
+        self.queues.lock().done(id, roots)
     }
 
     /// Returns the retry delay: capped exponential backoff with jitter.

@@ -32,7 +32,7 @@ pub struct Stuck {
 
 /// Result of a survey of contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ailing {
+pub struct SurveyCounts {
     /// Number of contents examined.
     pub looked: u64,
     /// Number of contents below their minimum.
@@ -49,7 +49,7 @@ pub struct Ailing {
 
 /// Verification status of the replicas at one location.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Proven {
+pub struct VerificationCounts {
     /// Replicas that are verified and count.
     pub good: u64,
     /// Replicas not verified since the backend was last trusted.
@@ -58,7 +58,7 @@ pub struct Proven {
     pub bad: u64,
 }
 
-impl Ailing {
+impl SurveyCounts {
     /// Returns the number of contents that are expected to stay below their minimum.
     #[must_use]
     pub fn stays_below_min(&self) -> u64 {
@@ -101,15 +101,15 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), MetadataError> {
-        self.survey_at(roots, &self.moment(&self.places()), found).map(drop)
+    pub fn survey(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<(), MetadataError> {
+        self.survey_at(roots, &self.moment(&self.locations()), found).map(drop)
     }
 
     fn survey_at(
         &self,
         roots: &[Cid],
         moment: &Moment<'_>,
-        found: &mut Ailing,
+        found: &mut SurveyCounts,
     ) -> Result<Vec<Cid>, MetadataError> {
         let mut unwell = Vec::new();
         for root in roots {
@@ -131,8 +131,8 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), MetadataError> {
-        let places = self.places();
+    pub fn heal(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<(), MetadataError> {
+        let places = self.locations();
         let moment = self.moment(&places);
         let unwell = self.survey_at(roots, &moment, found)?;
         if unwell.is_empty() {
@@ -145,7 +145,7 @@ impl Machine {
             }
             self.settle(root, record, row, &moment, None);
         })?;
-        self.lanes.lock().request_scan(false);
+        self.queues.lock().request_scan(false);
         Ok(())
     }
 
@@ -153,9 +153,9 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn proven_at(&self, id: &BackendId) -> Result<Proven, MetadataError> {
-        let places = self.places();
-        let mut proven = Proven::default();
+    pub fn proven_at(&self, id: &BackendId) -> Result<VerificationCounts, MetadataError> {
+        let places = self.locations();
+        let mut proven = VerificationCounts::default();
         let mut after = None;
         loop {
             let page = self.namespace.contents_page(after.as_ref(), PAGE)?;

@@ -71,7 +71,7 @@ fn record(copies: &[(&str, CopyState)]) -> ContentRecord {
 }
 
 fn planned(record: &ContentRecord, policy: &Policy, all: Vec<Candidate>) -> Verdict {
-    let places = Places::new(all);
+    let places = Locations::new(all);
     let root = cid::of_raw(b"root");
     let content = Content { root: &root, record, policy };
     plan(&content, &Moment { places: &places, now: NOW, proof_age: DAY })
@@ -101,7 +101,7 @@ fn states() -> impl proptest::strategy::Strategy<Value = BackendState> {
     ]
 }
 
-fn of_names(names: &[String], choice: &[usize], places: &Places) -> Vec<usize> {
+fn of_names(names: &[String], choice: &[usize], places: &Locations) -> Vec<usize> {
     choice
         .iter()
         .map(|n| names.iter().position(|name| *name == places.all[*n].id.as_str()).unwrap())
@@ -122,7 +122,7 @@ proptest! {
             place(&format!("b{n}"), &format!("d{domain}"), *state, *free)
         }));
         let names: Vec<String> = all.iter().map(|p| p.id.to_string()).collect();
-        let places = Places::new(all.clone());
+        let places = Locations::new(all.clone());
         let root = cid::of_raw(&seed.to_le_bytes());
         let policy = Policy::default();
         let mut covered = DomainSet::default();
@@ -143,7 +143,7 @@ proptest! {
         prop_assert_eq!(choice.selected.len() + choice.passed_over.len(), all.len() - 1);
         let mut shuffled = all.clone();
         shuffled[1..].reverse();
-        let shuffled = Places::new(shuffled);
+        let shuffled = Locations::new(shuffled);
         let mut covered = DomainSet::default();
         covered.insert(shuffled.domain(0, Domain::Device));
         let again = choose(&wanted, &covered, &[], &shuffled);
@@ -176,7 +176,7 @@ proptest! {
                 if flags[1] { Timestamp { seconds: NOW.seconds - 50_000, ..NOW } } else { Timestamp::default() };
             place
         }));
-        let mut places = Places::new(all);
+        let mut places = Locations::new(all);
         if let Some((from, to)) = way {
             let id = |n: usize| format!("b{n}").parse().unwrap();
             let mut moves = Moves::default();
@@ -231,7 +231,7 @@ fn contents_spread_in_proportion_to_free_space() {
         place("b1", "d1", BackendState::Up, 900),
         place("b2", "d2", BackendState::Up, 300),
     ];
-    let places = Places::new(all);
+    let places = Locations::new(all);
     let mut first = 0;
     for n in 0..4000u32 {
         let root = cid::of_raw(&n.to_le_bytes());
@@ -245,7 +245,7 @@ fn contents_spread_in_proportion_to_free_space() {
 
 #[test]
 fn placement_prefers_damaged_copy_and_gives_reasons() {
-    let places = Places::new(vec![
+    let places = Locations::new(vec![
         local(),
         place("b1", "d1", BackendState::Up, 900),
         place("b2", "d2", BackendState::Degraded, 900),
@@ -302,7 +302,7 @@ fn returned_copy_counts_after_verification() {
     let verdict = planned(&held, &policy(2, 3, 5), all.clone());
     assert_eq!((jobs(&verdict), verdict.copies), (vec!["Verify a".to_owned()], 2));
     let root = cid::of_raw(b"root");
-    let places = Places::new(all);
+    let places = Locations::new(all);
     let moment = Moment { places: &places, now: NOW, proof_age: DAY };
     let mut record = held;
     let proven = Outcome::Verified(VerifyMethod::ReadBack);
@@ -338,7 +338,7 @@ fn audit_keeps_state_and_permits_no_release() {
     let root = cid::of_raw(b"root");
     let policy = policy(1, 2, 2);
     let apply_at = |all: &[Candidate], record: &mut ContentRecord, id: &str| {
-        let places = Places::new(all.to_vec());
+        let places = Locations::new(all.to_vec());
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
         apply(&root, record, &policy, (&id.parse().unwrap(), &Outcome::Audited), &moment)
     };
@@ -372,7 +372,7 @@ fn only_long_unchecked_copies_are_aged() {
     held.copies[2].at = NOW;
     let mut all = places(&["a", "b", "c", "d"]);
     let aged = |held: &ContentRecord, all: &[Candidate]| {
-        let places = Places::new(all.to_vec());
+        let places = Locations::new(all.to_vec());
         let root = cid::of_raw(b"root");
         let policy = Policy::default();
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
@@ -427,7 +427,7 @@ fn release_needs_enough_confirmations() {
     let all = places(&["a", "b", "c"]);
     let full = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Verified)]);
     let root = cid::of_raw(b"root");
-    let places = Places::new(all);
+    let places = Locations::new(all);
     let policy = policy(2, 3, 3);
     let moment = Moment { places: &places, now: NOW, proof_age: DAY };
     let content = Content { root: &root, record: &full, policy: &policy };
@@ -582,7 +582,7 @@ fn target_skips_tiers_outside_their_age_range() {
             ..record(&[("local", Verified)])
         };
         let policy = Policy { target: 4, ..tiers() };
-        let places = Places::new(tiered());
+        let places = Locations::new(tiered());
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
         let root = cid::of_raw(b"root");
         let coming = forecast(&Content { root: &root, record: &new, policy: &policy }, &moment);
@@ -633,7 +633,7 @@ fn moving(
     all: Vec<Candidate>,
     (from, to): (&str, &str),
 ) -> (Stage, Verdict) {
-    let mut places = Places::new(all);
+    let mut places = Locations::new(all);
     let root = cid::of_raw(b"root");
     let from = from.parse().unwrap();
     let to = to.parse().unwrap();
@@ -718,7 +718,7 @@ fn missing_copy_goes_to_replacement_backend() {
         [policy(2, 3, 5), Policy { prefer: ["b".parse().unwrap()].into(), ..policy(2, 3, 5) }]
     {
         for n in 0..20u8 {
-            let mut places = Places::new(all.clone());
+            let mut places = Locations::new(all.clone());
             let pair = ("a".parse().unwrap(), "d".parse().unwrap());
             places.moves = Moves::of_pairs(vec![pair]).into();
             let root = cid::of_raw(&[n]);
@@ -761,7 +761,7 @@ fn placement_honors_stop_threshold_and_cost_ceiling() {
         (true, 2, vec!["Send c"]),
         (true, 4, vec!["Send a", "Send b", "Send c"]),
     ] {
-        let mut places = Places::new(all.clone());
+        let mut places = Locations::new(all.clone());
         places.thrifty = thrifty;
         let rules = Policy { prefer: ["a".parse().unwrap()].into(), ..policy(1, target, 5) };
         let content = Content { root: &root, record: &new, policy: &rules };

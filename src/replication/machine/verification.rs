@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::planning::locations::{Places, Standing};
+use super::planning::locations::{Locations, Standing};
 use super::planning::planner::Moment;
 use super::queue::verifications::MAX_QUEUED;
 use super::state::Machine;
@@ -76,7 +76,7 @@ impl Machine {
             verifications.after
         };
         let page = self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?;
-        let places = self.places();
+        let places = self.locations();
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             self.queue_verifications(root, record, &places);
         }
@@ -104,7 +104,12 @@ impl Machine {
         self.verifications.lock().due.len()
     }
 
-    pub(super) fn queue_verifications(&self, root: &Cid, record: &ContentRecord, places: &Places) {
+    pub(super) fn queue_verifications(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+        places: &Locations,
+    ) {
         let moment = self.moment(places);
         let mut verifications = self.verifications.lock();
         for id in due(record, &moment, self.options().scrub_period) {
@@ -119,7 +124,7 @@ impl Machine {
         if self.options().sample_contents == 0 || !self.samples.lock().is_check_due(now) {
             return Ok(());
         }
-        let places = self.places();
+        let places = self.locations();
         let due: Vec<BackendId> = {
             let samples = &mut self.samples.lock().next;
             samples.retain(|id, _| places.get(id).is_some());
@@ -155,7 +160,7 @@ impl Machine {
         id: &BackendId,
         from: &Cid,
         most: usize,
-        places: &Places,
+        places: &Locations,
     ) -> Result<(), MetadataError> {
         let mut after = Some(*from);
         let mut found = 0;

@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use super::pins::{CopyStatus, recorded_status};
 use crate::metadata::{CopyRecord, CopyState};
-use crate::replication::machine::{Places, Standing};
+use crate::replication::machine::{Locations, Standing};
 use crate::replication::replicator::Replicator;
 
 /// Judges replicas by the state that the backends had when it was created.
-pub(crate) struct CopyStates(Arc<Places>);
+pub(crate) struct CopyStates(Arc<Locations>);
 
 impl Replicator {
     pub(crate) fn copy_states(&self) -> CopyStates {
-        CopyStates(self.shared.registry.places())
+        CopyStates(self.shared.registry.locations())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::backends::Micros;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecord, VerifyMethod};
 use crate::replication::backend::status::BackendState;
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Content, Forecast, Job, LevelProgress, Places, forecast};
+use crate::replication::machine::{Content, Forecast, Job, LevelProgress, Locations, forecast};
 use crate::replication::policy::Policy;
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
@@ -105,7 +105,7 @@ impl Replicator {
         policy: &Policy,
     ) -> Result<Explanation, ReplicationError> {
         let shared = &self.shared;
-        let places = shared.registry.places();
+        let places = shared.registry.locations();
         let record = content.map(|(_, record)| record);
         let row = match content {
             Some((root, _)) => shared.namespace.queue_row(root)?,
@@ -159,7 +159,7 @@ impl Replicator {
         let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
         let unknown: BTreeSet<BackendId> =
             named.filter(|id| !id.is_local() && !shared.registry.contains(id)).cloned().collect();
-        let is_queued = shared.machine.lanes().lock().is_busy(&root);
+        let is_queued = shared.machine.queues().lock().is_busy(&root);
         Ok(Explanation {
             places: explained,
             unknown: unknown.into_iter().collect(),
@@ -177,7 +177,7 @@ impl Replicator {
 }
 
 impl Replicator {
-    fn cost_of(&self, coming: &Forecast, places: &Places) -> ExplainedCost {
+    fn cost_of(&self, coming: &Forecast, places: &Locations) -> ExplainedCost {
         let mut per_month = 0u64;
         let mut once = 0u64;
         let stays = |id: &BackendId| coming.record.good_copies().any(|copy| copy.backend == *id);
@@ -190,7 +190,7 @@ impl Replicator {
             once = once.saturating_add(price.of_use(0, blocks).0);
         }
         let registry = &self.shared.registry;
-        let ceiling = registry.fleet().read().costs().1;
+        let ceiling = registry.backend_table().read().costs().1;
         ExplainedCost {
             per_month: Micros(per_month).to_string(),
             once: Micros(once).to_string(),
@@ -202,7 +202,7 @@ impl Replicator {
 }
 
 /// Returns the record of a hypothetical small file that was just written to the local store.
-fn written(policy: &Policy, places: &Places, now: Timestamp) -> ContentRecord {
+fn written(policy: &Policy, places: &Locations, now: Timestamp) -> ContentRecord {
     let here = places.local_replica().map(|_| CopyRecord {
         backend: BackendId::local(),
         state: CopyState::Verified,

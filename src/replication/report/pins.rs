@@ -440,12 +440,12 @@ impl Replicator {
         pins: &[(Cid, ContentRecord)],
     ) -> Result<Vec<ShownPin>, ReplicationError> {
         let shared = &self.shared;
-        let places = shared.registry.places();
+        let places = shared.registry.locations();
         let moment = shared.machine.moment(&places);
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
         let (work, paces) = {
-            let lanes = shared.machine.lanes().lock();
-            (lanes.work(&roots), lanes.paces())
+            let queues = shared.machine.queues().lock();
+            (queues.work(&roots), queues.paces())
         };
         let mut shown = Vec::with_capacity(pins.len());
         for (root, record) in pins {
@@ -505,7 +505,7 @@ impl Replicator {
         if self.has_none(query) {
             return Ok(list);
         }
-        let places = shared.registry.places();
+        let places = shared.registry.locations();
         let moment = shared.machine.moment(&places);
         let order = query.order();
         let mut after = query.after.clone();
@@ -560,7 +560,7 @@ impl Replicator {
         if counted.is_some_and(|id| at_backend(id) == 0) && stats.corrupt + stats.lost == 0 {
             return true;
         }
-        let counts = || self.shared.registry.places().count(&stats);
+        let counts = || self.shared.registry.locations().count(&stats);
         match query.state {
             Some(PinFilter::Pin(state)) => stats.pins_by_state[state as usize] == 0,
             Some(PinFilter::Copy(CopyStatus::Corrupt)) => stats.corrupt == 0,

@@ -102,7 +102,7 @@ impl Replicator {
         let pins: Vec<(Cid, ContentRecord)> =
             page.pins.into_iter().map(|pin| (pin.root, pin.record)).collect();
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
-        let work = shared.machine.lanes().lock().work(&roots);
+        let work = shared.machine.queues().lock().work(&roots);
         for pin in self.show_pins(&pins)? {
             let mut of_item: Vec<ShownWork> =
                 work.get(&pin.cid).into_iter().flatten().map(shown).collect();

@@ -41,14 +41,14 @@ pub(super) fn depth(
     root: &Cid,
 ) -> Result<Depth, ReplicationError> {
     let registry = &shared.registry;
-    if registry.places().get(id).is_none_or(|place| place.settings.scrub == Scrub::Full) {
+    if registry.locations().get(id).is_none_or(|place| place.settings.scrub == Scrub::Full) {
         return Ok(Depth::Full);
     }
     let Some(monthly) = registry.spec_of(id).and_then(|spec| spec.scrub_budget()) else {
         return Ok(Depth::Sample(SAMPLE_LEAVES));
     };
     registry.settle_spending();
-    let spent = registry.fleet().read().spent().get(id).map_or(0, |spent| spent.bytes_out);
+    let spent = registry.backend_table().read().spent().get(id).map_or(0, |spent| spent.bytes_out);
     let stored = shared.namespace.stats().backends.get(id).map_or(0, |(_, bytes)| *bytes);
     let bytes = shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
     Ok(Budget { monthly, spent, stored }.depth(bytes, &mut fastrand::Rng::new()))

@@ -39,7 +39,7 @@ pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &Co
 }
 
 fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<Option<Cid>> {
-    let places = shared.registry.places();
+    let places = shared.registry.locations();
     let counts = |copy: &CopyRecord| matches!(places.standing(copy), Some((_, Standing::Good)));
     let is_new = copy.state == CopyState::Claimed && copy.method == VerifyMethod::Written;
     let spec = shared.registry.spec_of(&copy.backend);

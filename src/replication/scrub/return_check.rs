@@ -33,14 +33,14 @@ const SAMPLE_BLOCKS: usize = 256;
 
 /// Runs the checks that are pending on reachable backends. One that fails stays pending.
 pub(super) fn check_returned(shared: &Shared) -> Result<()> {
-    let pending = shared.registry.fleet().read().returned();
+    let pending = shared.registry.backend_table().read().returned();
     for id in pending {
         let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
         shared.registry.activity().note();
         let calls = shared.calls.until(down);
         let mut check = ReturnCheck { shared, id: &id, backend, calls, sample: Sample::default() };
         match check.find_problem() {
-            Ok(None) => shared.registry.fleet().write().pass_return_check(&id),
+            Ok(None) => shared.registry.backend_table().write().pass_return_check(&id),
             Ok(Some(problem)) => {
                 shared.registry.distrust(&id);
                 let detail = format!("{problem}; its copies do not count until they are verified");

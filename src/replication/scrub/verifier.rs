@@ -127,7 +127,7 @@ fn verify_slice(
     let mut left = Vec::new();
     for of_one in batch.chunk_by(|a, b| a.0 == b.0) {
         let Some(id) = of_one.first().map(|(id, _)| id.clone()) else { continue };
-        if shared.machine.places().get(&id).is_some_and(|place| place.paused) {
+        if shared.machine.locations().get(&id).is_some_and(|place| place.paused) {
             // The next full scan finds these replicas again.
             continue;
         }

@@ -7,7 +7,7 @@ use super::deadline::{LevelDeadline, Patience};
 use crate::metadata::{ContentRecord, TryRecord};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{
-    Candidate, Decision, LONG_DELAY, LevelProgress, Places, Requirement, is_aged,
+    Candidate, Decision, LONG_DELAY, LevelProgress, Locations, Requirement, is_aged,
 };
 use crate::replication::policy::{Policy, WriteResult};
 use crate::replication::shared::Shared;
@@ -31,14 +31,14 @@ struct BlockedCaller<'s> {
 
 impl<'s> BlockedCaller<'s> {
     fn new(shared: &'s Shared, root: Cid) -> Self {
-        shared.machine.lanes().lock().blocking().add_caller(root);
+        shared.machine.queues().lock().blocking().add_caller(root);
         Self { shared, root }
     }
 }
 
 impl Drop for BlockedCaller<'_> {
     fn drop(&mut self) {
-        self.shared.machine.lanes().lock().blocking().remove_caller(self.root);
+        self.shared.machine.queues().lock().blocking().remove_caller(self.root);
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) async fn wait(
     root: Cid,
     policy: Policy,
     patience: Patience,
-    measure: fn(&ContentRecord, &Policy, &Places) -> LevelProgress,
+    measure: fn(&ContentRecord, &Policy, &Locations) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
     let mut voters = VoterWait::new(&shared.registry, &policy);
     voters.refuse_exclusion()?;
@@ -77,7 +77,7 @@ pub(crate) async fn wait(
         let aged = record.copies.len() < all;
         let is_late = lateness.is_late(&shared, &root, &record)?;
         let needs_all = {
-            let places = shared.registry.places();
+            let places = shared.registry.locations();
             let progress = measure(&record, &policy, &places);
             let level = Requirement::from(&progress);
             let is_on_backend = level.have > usize::from(!places.is_local_cache());
@@ -106,7 +106,7 @@ pub(crate) async fn wait(
         let is_widened = needs_all && !std::mem::replace(&mut has_asked_all, true);
         if is_widened || polls.is_power_of_two() && (aged || polls == 1) {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
-            shared.machine.lanes().lock().hurry_where_needed(&root, needs_all);
+            shared.machine.queues().lock().hurry_where_needed(&root, needs_all);
             shared.ask_for(&[root]);
             shared.wake_workers();
         }
@@ -116,7 +116,7 @@ pub(crate) async fn wait(
 }
 
 /// Counts the locations that take a copy without a long batching delay.
-fn prompt_places(places: &Places) -> usize {
+fn prompt_places(places: &Locations) -> usize {
     let is_prompt = |place: &&Candidate| {
         if place.id.is_local() {
             !places.is_local_cache()
@@ -152,8 +152,8 @@ impl Lateness {
             attempts(tries, id).saturating_sub(attempts(earlier_tries, id)) < MAX_ATTEMPTS
         };
         let is_uploading =
-            || shared.machine.lanes().lock().locations_with_task(root).any(may_succeed);
-        let holds = |id: &BackendId| has_good_copy(record, id, &shared.registry.places());
+            || shared.machine.queues().lock().locations_with_task(root).any(may_succeed);
+        let holds = |id: &BackendId| has_good_copy(record, id, &shared.registry.locations());
         let lacks_space = shared.voter_space.is_too_small_for(record.stored_bytes(), holds);
 
         Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
@@ -164,7 +164,7 @@ impl Lateness {
     }
 }
 
-fn failure(shared: &Shared, level: Requirement, places: &Places) -> ReplicationError {
+fn failure(shared: &Shared, level: Requirement, places: &Locations) -> ReplicationError {
     if shared.is_stopped() {
         return ReplicationError::ShuttingDown;
     }
@@ -178,7 +178,7 @@ fn failure(shared: &Shared, level: Requirement, places: &Places) -> ReplicationE
 }
 
 /// Describes why each location cannot provide another replica.
-fn describe_unavailable(shared: &Shared, places: &Places) -> String {
+fn describe_unavailable(shared: &Shared, places: &Locations) -> String {
     let domain = places.domain_of(&BackendId::local());
     let mut reasons =
         vec![format!("local: {}", domain.unwrap_or("a cache, not counted as a copy"))];

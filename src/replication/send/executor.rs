@@ -79,7 +79,7 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
     let generation = notifier.generation();
     let most = match shared.machine.take(&slot.id, slot.n) {
         Taken::Tasks(tasks) => {
-            if shared.machine.lanes().lock().wants_scan() {
+            if shared.machine.queues().lock().wants_scan() {
                 shared.scheduler.notify();
             }
             // There may be more tasks for another worker.
@@ -121,7 +121,7 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
         if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = done_bytes(&tasks, &outcomes);
             if bytes > 0 {
-                shared.machine.lanes().lock().moved(id, bytes, start.elapsed());
+                shared.machine.queues().lock().moved(id, bytes, start.elapsed());
             }
         }
         failpoint::reach("replication.send.sent");
@@ -201,7 +201,7 @@ fn verify(
             }
         };
         let takes =
-            || shared.registry.places().get(id).is_some_and(|place| place.takes(task.bytes));
+            || shared.registry.locations().get(id).is_some_and(|place| place.takes(task.bytes));
         if matches!(outcome, Outcome::Bad(_))
             && matches!(before.state, CopyState::Corrupt | CopyState::Lost)
             && takes()
@@ -243,7 +243,7 @@ pub(crate) fn confirm(
 ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
     let mut to_confirm: BTreeMap<BackendId, Vec<Cid>> = BTreeMap::new();
     {
-        let places = shared.registry.places();
+        let places = shared.registry.locations();
         let moment = shared.machine.moment(&places);
         for root in roots {
             let Some(record) = shared.namespace.content(root)? else { continue };
@@ -346,7 +346,7 @@ fn are_skipped_verified(
     if skipped.is_empty() {
         return Ok(true);
     }
-    let locations = shared.registry.places();
+    let locations = shared.registry.locations();
     for ancestor in shared.evidence.ancestors(root) {
         let copies = shared.namespace.content(&ancestor)?.map(|record| record.copies);
         if let Some(copy) = copies.into_iter().flatten().find(|copy| copy.backend == *id) {

@@ -56,7 +56,7 @@ fn schedule(shared: &Arc<Shared>) {
 fn verify_suspects(shared: &Shared) {
     let mut places = None;
     shared.fetcher.suspects.settle(|root, id| {
-        let places = places.get_or_insert_with(|| shared.registry.places());
+        let places = places.get_or_insert_with(|| shared.registry.locations());
         match places.get(id) {
             // The backend was removed, and its replica records with it.
             None => return true,
@@ -82,11 +82,11 @@ fn verify_suspects(shared: &Shared) {
 /// Starts the missing workers of each backend queue.
 fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
     let standard = shared.options.parallel_rounds.max(2);
-    let mut lanes = vec![(BackendId::local(), PlaceSettings::default())];
-    lanes.extend(shared.registry.settings());
-    for (id, settings) in lanes {
+    let mut queues = vec![(BackendId::local(), PlaceSettings::default())];
+    queues.extend(shared.registry.settings());
+    for (id, settings) in queues {
         let workers = settings.parallel.unwrap_or(standard);
-        shared.machine.lanes().lock().limit(&id, &settings, shared.clock.now());
+        shared.machine.queues().lock().limit(&id, &settings, shared.clock.now());
         let missing: Vec<usize> = {
             let mut slots = slots.lock();
             let running = slots.entry(id.clone()).or_default();

@@ -102,7 +102,7 @@ impl VoterSpace {
             return None;
         }
         let set = voting.known()?;
-        let places = self.registry.places();
+        let places = self.registry.locations();
 
         let uploads = self.uploads.lock();
         let voter = |place: &Candidate| {
@@ -151,7 +151,7 @@ impl VoterSpace {
         let is_cause = if self.registry.voting.is_enforced() {
             !self.admits(bytes.max(1))
         } else {
-            let places = self.registry.places();
+            let places = self.registry.locations();
             let none = DomainSet::default();
             let with_full_ones = places.with(&none, policy, |place| {
                 !place.paused && (place.available || place.state == BackendState::Full)

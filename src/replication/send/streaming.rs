@@ -47,7 +47,7 @@ impl Default for BackendPermits {
 
 /// See [`crate::replication::Replicator::send_early`].
 pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
-    let places = shared.registry.places();
+    let places = shared.registry.locations();
     let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &places) else {
         return false;
     };
@@ -102,7 +102,7 @@ async fn put(
     before_upload: impl Fn(&Cid),
 ) -> Result<(), BackendError> {
     let (Some(run), Some(backend)) = (run.upgrade(), registry.paced(id)) else { return Ok(()) };
-    if !registry.places().get(id).is_some_and(|place| place.takes(run.bytes())) {
+    if !registry.locations().get(id).is_some_and(|place| place.takes(run.bytes())) {
         return Ok(());
     }
     let cids: Vec<Cid> = run.rows().iter().map(|(id, _)| *id).collect();

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use super::upload_limit::UploadLimit;
 use crate::backends::wrap::{Around, Attempt, Operation, is_express};
 use crate::backends::{Backend, BackendError, BackendSpec};
-use crate::replication::machine::Fleet;
+use crate::replication::machine::BackendTable;
 use crate::types::BackendId;
 
 /// The rate is reported after this many bytes, even while other puts are in flight.
@@ -29,7 +29,7 @@ struct Window {
 /// small and must not queue behind a long backlog.
 pub(crate) struct Throttle {
     id: BackendId,
-    fleet: Arc<RwLock<Fleet>>,
+    backend_table: Arc<RwLock<BackendTable>>,
     limit: Arc<UploadLimit>,
     /// Limits long-running puts, to leave some of the backend's calls for reads. Two backends that
     /// repair each other must both stay readable.
@@ -42,7 +42,7 @@ impl Throttle {
     pub fn new(
         spec: &BackendSpec,
         backend: &dyn Backend,
-        fleet: Arc<RwLock<Fleet>>,
+        backend_table: Arc<RwLock<BackendTable>>,
         limit: Arc<UploadLimit>,
     ) -> Self {
         limit.set(spec.timetable());
@@ -51,7 +51,7 @@ impl Throttle {
         let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
             id: spec.id.clone(),
-            fleet,
+            backend_table,
             limit,
             puts: backend.leaves_from().map(|_| Semaphore::new(most)),
             window: Mutex::new(window),
@@ -88,7 +88,7 @@ impl Drop for PutGuard<'_> {
         (window.bytes, window.since) = (0, Instant::now());
         drop(window);
         if bytes > 0
-            && let Some(health) = self.pace.fleet.write().health_mut(&self.pace.id)
+            && let Some(health) = self.pace.backend_table.write().health_mut(&self.pace.id)
         {
             health.sent(bytes, took);
         }
@@ -142,18 +142,18 @@ mod tests {
     use crate::metadata::BackendRecord;
     use crate::types::{Block, Timestamp};
 
-    fn paced(url: &str) -> (Wrapped<Throttle>, Arc<RwLock<Fleet>>, BackendId) {
+    fn paced(url: &str) -> (Wrapped<Throttle>, Arc<RwLock<BackendTable>>, BackendId) {
         let spec = BackendSpec::parse(url, &[]).unwrap();
         let id = spec.id.clone();
-        let fleet = Fleet::new("here".to_owned(), Duration::from_mins(1));
-        let fleet = Arc::new(RwLock::new(fleet));
+        let backend_table = BackendTable::new("here".to_owned(), Duration::from_mins(1));
+        let backend_table = Arc::new(RwLock::new(backend_table));
         let record = BackendRecord::default();
         let now = Timestamp::default();
-        fleet.write().add(id.clone(), spec.url.clone(), spec.settings(), record, now);
+        backend_table.write().add(id.clone(), spec.url.clone(), spec.settings(), record, now);
         let place = Arc::new(MemoryBackend::new("there"));
         place.set_leaves_from(Some(16));
-        let pace = Throttle::new(&spec, place.as_ref(), Arc::clone(&fleet), Arc::default());
-        (Wrapped::new(place, pace), fleet, id)
+        let pace = Throttle::new(&spec, place.as_ref(), Arc::clone(&backend_table), Arc::default());
+        (Wrapped::new(place, pace), backend_table, id)
     }
 
     fn mib(n: u8) -> Block {
@@ -162,7 +162,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn throttle_limits_only_content_uploads() {
-        let (place, fleet, id) = paced("file:///b?bandwidth=1MiB");
+        let (place, backend_table, id) = paced("file:///b?bandwidth=1MiB");
         let one = mib(1);
         let two = mib(2);
         let start = Instant::now();
@@ -177,8 +177,8 @@ mod tests {
         first.and(second).unwrap();
         assert!((100..110).contains(&read), "{read}");
         assert!((1_000..1_010).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
-        let fleet = fleet.read();
-        let told = fleet.statuses().into_iter().find(|status| status.id == id).unwrap();
+        let backend_table = backend_table.read();
+        let told = backend_table.statuses().into_iter().find(|status| status.id == id).unwrap();
         assert!(told.send_mebibyte.is_some(), "the upload is measured");
     }
 
@@ -204,10 +204,10 @@ mod tests {
 
     #[tokio::test]
     async fn failed_put_records_no_throughput() {
-        let (place, fleet, _) = paced("file:///b");
+        let (place, backend_table, _) = paced("file:///b");
         let wrong = Block { data: bytes::Bytes::from(vec![0; 1 << 20]), ..mib(1) };
         let stored = place.put(&wrong).await.is_ok();
-        assert_eq!(fleet.read().statuses()[0].send_mebibyte.is_some(), stored);
+        assert_eq!(backend_table.read().statuses()[0].send_mebibyte.is_some(), stored);
         assert_eq!(place.around().window.lock().in_flight, 0);
     }
 }

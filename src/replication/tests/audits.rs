@@ -100,7 +100,7 @@ fn metered_audit_samples_leaves_and_finds_loss() {
     let lost = leaf(&world, &root);
     assert!(places[0].lose(&lost));
     clock.advance(DAY * 31);
-    world.replicator().look_at_all();
+    world.replicator().rescan_all();
     eventually("the missing block is restored", || places[0].contains(&lost));
     // For a small content, the audit reads every block.
     let small = world.commit(&bytes(3, 100), &policy(""));

@@ -323,7 +323,7 @@ fn recovery_rolls_back_unreplicated_content() {
         }
         session.checkpointer.checkpoint(false).unwrap();
         // Pausing stops content uploads but not checkpoint uploads.
-        world.registry.fleet().write().set_paused(Some(&"a".parse().unwrap()), true);
+        world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
         let name = |n: u32| Name::new(format!("file-{n}")).unwrap();
         let ino = |tree: &Namespace, n| tree.lookup(Ino::ROOT, &name(n)).unwrap().ino;
         world.write(ino(&world.namespace, 1), b"new 1", &wishes);
@@ -355,7 +355,7 @@ fn recovery_undoes_unacknowledged_truncation() {
     let wishes = policy("min=1,target=2,max=2");
     let old = [b"old 1", b"old 2"].map(|data| world.commit(data, &wishes));
     old.iter().for_each(|root| world.until_verified(root, "a"));
-    world.registry.fleet().write().set_paused(Some(&"a".parse().unwrap()), true);
+    world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
     let ino = |tree: &Namespace, n: usize| {
         tree.lookup(Ino::ROOT, &Name::new(format!("file-{n}")).unwrap()).unwrap().ino
     };

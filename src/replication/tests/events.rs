@@ -174,7 +174,7 @@ fn losing_last_good_copy_raises_alarm_and_events() {
     let local = BackendId::local();
     let core = Arc::clone(world.replicator().shared_for_tests());
     // The outcomes below are fabricated, so pause the queue to keep workers from checking them.
-    core.machine.lanes().lock().pause(&local, true);
+    core.machine.queues().lock().pause(&local, true);
     let record = |outcome| {
         core.record(&local, &[(root, outcome)]).unwrap();
         events.flush();
@@ -232,11 +232,11 @@ fn sealed_events_are_uploaded_and_recovered() {
     add(100);
     log.seal().unwrap();
     places[1].set_read_only(true);
-    files.bring(&log);
+    files.synchronize(&log);
     add(20);
     log.seal().unwrap();
     places[1].set_read_only(false);
-    files.bring(&log);
+    files.synchronize(&log);
     let names = |place: &Arc<MemoryBackend>| {
         let names = world.bridge.block_on(place.names(&format!("volumes/{volume}/events-")));
         names.unwrap().len()

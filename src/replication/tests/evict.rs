@@ -373,7 +373,7 @@ fn one_round(seed: u64) {
     let names = ["a", "b", "c", "d"];
     let (mut world, places) = World::with_cache(2 * MIB, &names);
     // Pause uploads and verifications so that the test controls the records.
-    world.registry.fleet().write().set_paused(None, true);
+    world.registry.backend_table().write().set_paused(None, true);
     let mut leaves: Vec<Vec<u8>> = Vec::new();
     let mut known: BTreeMap<Cid, (usize, usize)> = BTreeMap::new();
     for n in 0..24u64 {
@@ -521,7 +521,7 @@ fn unreadable_block_marks_copy_bad() {
 fn until_all_are_known_to_be_bad(world: &World, root: &Cid) {
     let replicator = world.replicator();
     let hold = |paused| {
-        world.registry.fleet().write().set_paused(None, paused);
+        world.registry.backend_table().write().set_paused(None, paused);
         replicator.pauses_changed();
     };
     hold(true);

@@ -36,7 +36,7 @@ fn world() -> World {
 fn is_settled(world: &World, root: &Cid) -> bool {
     let machine = world.replicator().machine();
     let record = world.record(root);
-    let places = machine.places();
+    let places = machine.locations();
     let policy = machine.policy_of(&record);
     let content = Content { root, record: &record, policy: &policy };
     !matches!(plan(&content, &machine.moment(&places)).plan, Plan::Act(_))
@@ -55,14 +55,14 @@ fn explain_matches_actual_placement() {
         [("young", None, None), ("old", None, None), ("old", Some("d1"), Some("s1"))]
     {
         {
-            let mut fleet = world.registry.fleet().write();
+            let mut backend_table = world.registry.backend_table().write();
             for (id, set) in [(drained, true), (closed, false)] {
                 let Some(id) = id.map(|id| id.parse().unwrap()) else { continue };
                 let now = world.clock.now();
                 assert!(if set {
-                    fleet.set_draining(&id, true)
+                    backend_table.set_draining(&id, true)
                 } else {
-                    fleet.set_read_only(&id, true, now)
+                    backend_table.set_read_only(&id, true, now)
                 });
             }
         }

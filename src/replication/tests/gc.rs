@@ -306,7 +306,7 @@ fn released_copy_is_deleted_after_others_are_verified() {
     let root = volume.files[&file];
     let all = blocks(&volume.world, &root);
     let a: BackendId = "a".parse().unwrap();
-    volume.world.registry.fleet().write().set_draining(&a, true);
+    volume.world.registry.backend_table().write().set_draining(&a, true);
     volume.world.replicator().replan().unwrap();
     eventually("the replica is released", || {
         // Advance the clock past the pause between scans.
@@ -316,13 +316,13 @@ fn released_copy_is_deleted_after_others_are_verified() {
     // One of the replicas that justified the release is no longer verified, so the released blocks
     // may be needed to repair it. The released replica may count again until then. Pause that work
     // for now.
-    volume.world.registry.fleet().write().set_paused(None, true);
+    volume.world.registry.backend_table().write().set_paused(None, true);
     places[1].lose(&root);
     volume.clock.advance(DAY * 2);
     let report = volume.pass("a", DAY).unwrap();
     assert_eq!(report.released_copies, 0, "{report:?}");
     assert!(has_all(&places[0], &all));
-    volume.world.registry.fleet().write().set_paused(None, false);
+    volume.world.registry.backend_table().write().set_paused(None, false);
     eventually("the lost replica is repaired and all are reverified", || {
         // If the replica is released again, the full grace period restarts.
         volume.clock.advance(Duration::from_hours(1));
@@ -372,7 +372,7 @@ fn released_small_copies_are_deleted_in_batches() {
     volume.settle();
     volume.world.add_memory("c");
     let a: BackendId = "a".parse().unwrap();
-    volume.world.registry.fleet().write().set_draining(&a, true);
+    volume.world.registry.backend_table().write().set_draining(&a, true);
     volume.world.replicator().replan().unwrap();
     let roots: Vec<Cid> = volume.files.values().copied().collect();
     eventually("all replicas are released", || {
@@ -483,7 +483,7 @@ fn release_keeps_blocks_of_rewritable_content() {
     let live_file = volume.files[&live_file];
     let gone = volume.remove(gone);
     places.push(volume.world.add_memory("c"));
-    volume.world.registry.fleet().write().set_draining(&"a".parse().unwrap(), true);
+    volume.world.registry.backend_table().write().set_draining(&"a".parse().unwrap(), true);
     volume.world.replicator().replan().unwrap();
     eventually("the replica is released", || {
         volume.clock.advance(Duration::from_millis(50));

@@ -57,7 +57,7 @@ impl World {
     pub fn with_cache(budget: u64, names: &[&str]) -> (Self, Vec<Arc<MemoryBackend>>) {
         let mut world = Self::of(Some(budget));
         world.profile = Profile { chunk_size: 16 << 10, max_links: 8, ..Profile::UNIXFS_V1_2025 };
-        world.registry.fleet().write().set_local_cache(true);
+        world.registry.backend_table().write().set_local_cache(true);
         let places: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
         world.start();
         (world, places)

@@ -36,7 +36,7 @@ fn of(list: &[(&str, CopyStatus)]) -> Vec<(String, CopyStatus)> {
 
 fn pause(world: &World, name: Option<&str>, paused: bool) {
     let id = name.map(id);
-    assert!(world.registry.fleet().write().set_paused(id.as_ref(), paused));
+    assert!(world.registry.backend_table().write().set_paused(id.as_ref(), paused));
     world.replicator().pauses_changed();
 }
 
@@ -253,7 +253,7 @@ fn pin_order_is_independent_of_index() {
     for name in ["a", "b"] {
         world.add_memory(name);
     }
-    world.registry.fleet().write().set_paused(None, true);
+    world.registry.backend_table().write().set_paused(None, true);
     // Two states have more pins than the in-memory sort limit, and one has fewer.
     let now = 1_700_000_000;
     let records: Vec<(Cid, ContentRecord)> = (0i64..)
@@ -382,7 +382,7 @@ fn queue_items_report_eta_or_blocker() {
     assert!(waits.contains("the copy at a failed once; retrying in"), "{waits}");
     assert_eq!(waits_for, []);
     // With a paused backend, no estimate is possible.
-    world.registry.fleet().write().set_paused(Some(&id("b")), true);
+    world.registry.backend_table().write().set_paused(Some(&id("b")), true);
     world.replicator().pauses_changed();
     let held = world.commit(&bytes(3, 300), &both);
     eventually("the upload to a fails", || world.row(&held).is_some_and(|row| row.attempts > 0));
@@ -393,7 +393,7 @@ fn queue_items_report_eta_or_blocker() {
     let (eta, waits, _) = item(&world, &held);
     assert_eq!(eta, None);
     assert!(waits.contains("cancelled by the user"), "{waits}");
-    world.registry.fleet().write().set_paused(Some(&id("b")), false);
+    world.registry.backend_table().write().set_paused(Some(&id("b")), false);
     world.replicator().pauses_changed();
     a.heal();
     world.replicator().retry(&[held, failed]).unwrap();
@@ -449,7 +449,7 @@ fn pin_page_examines_few_rows() {
     let engine = Arc::new(EmbeddedEngine::open(dir.path(), 32 << 20).unwrap());
     world.namespace = Arc::new(Namespace::open(engine, Timestamp::default()).unwrap());
     // Pause replication; the test needs only the rows.
-    world.registry.fleet().write().set_paused(None, true);
+    world.registry.backend_table().write().set_paused(None, true);
     let start = Instant::now();
     world.namespace.load_rows(&mut rows(count)).unwrap();
     println!("{count} pins: filled in {:.1} s", start.elapsed().as_secs_f64());
@@ -547,13 +547,13 @@ fn copy_status_reflects_work_and_backend_state() {
     for state in ["sending", "queued", "draining", "stale", "blocked", "wanted"] {
         assert!(first(&world, state).is_none(), "{state}");
     }
-    world.registry.fleet().write().set_draining(&id("a"), true);
+    world.registry.backend_table().write().set_draining(&id("a"), true);
     world.replicator().wake();
     eventually("the replica is draining", || {
         let found = first(&world, "draining");
         found.is_some_and(|pin| reason(&pin).contains("add a backend or lower the target"))
     });
-    world.registry.fleet().write().set_draining(&id("a"), false);
+    world.registry.backend_table().write().set_draining(&id("a"), false);
     // The grace period expires as soon as the outage is detected.
     place.fail_all(ErrorKind::Unavailable);
     world.commit(b"who notices", &policy);

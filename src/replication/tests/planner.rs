@@ -7,7 +7,7 @@ use crate::metadata::{
     Change, ContentRecord, CopyRecord, CopyState, EmbeddedEngine, Namespace, PinState, VerifyMethod,
 };
 use crate::replication::PolicyBook;
-use crate::replication::machine::{Facts, Fleet, Machine, MachineOptions, Plan};
+use crate::replication::machine::{BackendTable, Facts, Machine, MachineOptions, Plan};
 use crate::runtime::ManualClock;
 use crate::types::{BackendId, Timestamp, cid};
 
@@ -63,19 +63,19 @@ fn size_of(dir: &std::path::Path) -> u64 {
 fn machine_in(dir: &std::path::Path) -> (Arc<Namespace>, Machine) {
     let engine = Arc::new(EmbeddedEngine::open(dir, 64 << 20).unwrap());
     let namespace = Arc::new(Namespace::open(engine, NOW).unwrap());
-    let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
     for n in 0..BACKENDS {
         let domain = format!("disk-{n}");
         let facts = Facts { kind: "sim".into(), domain, durable: true, read_only: false };
         let (settings, row) = Default::default();
-        fleet.add(id(n), String::new(), settings, row, NOW);
-        fleet.opened(&id(n), facts, NOW);
+        backend_table.add(id(n), String::new(), settings, row, NOW);
+        backend_table.opened(&id(n), facts, NOW);
     }
-    let fleet = Arc::new(parking_lot::RwLock::new(fleet));
+    let backend_table = Arc::new(parking_lot::RwLock::new(backend_table));
     let policies = Arc::new(PolicyBook::new(Vec::new()));
     let machine = Machine::new(
         Arc::clone(&namespace),
-        fleet,
+        backend_table,
         Arc::new(ManualClock::at(NOW)),
         MachineOptions::default(),
         policies,
@@ -111,7 +111,7 @@ fn full_survey_queues_under_replicated_pins() {
     // Measure planning alone. One content in ten needs another replica.
     let mut took = Duration::ZERO;
     let mut short = 0;
-    let places = machine.places();
+    let places = machine.locations();
     let moment = machine.moment(&places);
     for start in (0..count).step_by(4096) {
         let records: Vec<_> = (start..count.min(start + 4096))

@@ -175,7 +175,7 @@ fn hedged_read_overtakes_slow_backend() {
     world.disable_deadlines();
     world.start();
     places[0].set_delay(Some(Duration::from_hours(1)));
-    assert_eq!(world.complete(world.replicator().bring(Wanted::new(root))).unwrap(), data);
+    assert_eq!(world.complete(world.replicator().fetch_block(Wanted::new(root))).unwrap(), data);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::backends::{
     Backend, BackendError, BackendSpec, ErrorKind, MemoryBackend, PlaceSettings,
 };
 use crate::metadata::BackendRecord;
-use crate::replication::{Wanted, Whereabouts};
+use crate::replication::{ReplicaLocations, Wanted};
 use crate::types::Cid;
 
 /// Number of leaves in the test file.
@@ -78,7 +78,7 @@ fn gets(place: &MemoryBackend) -> u64 {
 }
 
 fn wanted(world: &World, root: &Cid, id: &Cid) -> Wanted {
-    let whereabouts = world.replicator().whereabouts(root).unwrap();
+    let whereabouts = world.replicator().replica_locations(root).unwrap();
     Wanted { whereabouts, ..Wanted::new(*id) }
 }
 
@@ -86,7 +86,7 @@ fn wanted(world: &World, root: &Cid, id: &Cid) -> Wanted {
 fn read_all(world: &World, root: &Cid, all: &[Cid]) {
     let replicator = world.replicator();
     for id in all {
-        let data = world.complete(replicator.bring(wanted(world, root, id))).unwrap();
+        let data = world.complete(replicator.fetch_block(wanted(world, root, id))).unwrap();
         assert!(crate::types::Block { cid: *id, data }.is_intact());
     }
 }
@@ -116,7 +116,7 @@ fn cost_strategy_reads_from_cheapest_backend() {
     };
     world.registry.add(dear, BackendRecord::default(), Ok(Arc::clone(&a) as Arc<dyn Backend>));
     let requests = |by_cost| {
-        let places = world.registry.sources(1 << 20, &Whereabouts::default(), by_cost);
+        let places = world.registry.sources(1 << 20, &ReplicaLocations::default(), by_cost);
         places.into_iter().map(|place| place.id.to_string()).collect::<Vec<_>>()
     };
     read_all(&world, &root, &all);
@@ -148,7 +148,7 @@ fn corrupt_or_missing_block_demotes_backend() {
             assert!(if lost { a.lose(id) } else { a.corrupt(id) });
         }
         // Pause the backend so that suspect replicas are not verified during the test.
-        world.registry.fleet().write().set_paused(Some(&"a".parse().unwrap()), true);
+        world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
         let before = gets(&a);
         read_all(&world, &root, &all);
         // Each corrupt response causes one more read before the block is replaced.
@@ -188,12 +188,12 @@ fn read_survives_any_fault_of_first_backend() {
         let a = memory("a");
         let b = memory("b");
         let (world, root, all) = elsewhere(&[&a, &b], &[]);
-        let first = world.registry.sources(32, &Whereabouts::default(), false).remove(0).id;
+        let first = world.registry.sources(32, &ReplicaLocations::default(), false).remove(0).id;
         let places = [("a", &a), ("b", &b)];
         let place = places.iter().find(|(id, _)| first.as_str() == *id).unwrap().1;
         fail(place, &all[0]);
         let replicator = world.replicator();
-        let read = world.complete(replicator.bring(wanted(&world, &root, &all[0])));
+        let read = world.complete(replicator.fetch_block(wanted(&world, &root, &all[0])));
         assert!(read.is_ok(), "{name}: {read:?}");
     }
 }
@@ -264,9 +264,9 @@ fn prefetch_yields_to_demand_and_never_blocks() {
     // Prefetch this block only now, so that it cannot be among the first twelve.
     assert!(ahead(last));
     *watch.delay.lock() = Duration::ZERO;
-    world.complete(replicator.bring(wanted(&world, &root, &all[0]))).unwrap();
+    world.complete(replicator.fetch_block(wanted(&world, &root, &all[0]))).unwrap();
     // A reader also gets a slot immediately for a block whose prefetch is still queued.
-    world.complete(replicator.bring(wanted(&world, &root, last))).unwrap();
+    world.complete(replicator.fetch_block(wanted(&world, &root, last))).unwrap();
 }
 
 #[test]

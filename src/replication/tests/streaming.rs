@@ -3,30 +3,30 @@
 use std::time::Duration;
 
 use crate::replication::Policy;
-use crate::replication::machine::{Facts, Fleet, Places, certain};
+use crate::replication::machine::{BackendTable, Facts, Locations, certain};
 use crate::types::{BackendId, Timestamp};
 
 /// Returns the backends that are certain to be selected among `p0`, `p1`, … in these domains. Each
 /// has 1,000 bytes free, and the local store is in the domain `here`.
 fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
-    let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
     let now = Timestamp::default();
     for (n, domain) in domains.iter().enumerate() {
         let id: BackendId = format!("p{n}").parse().unwrap();
         let (settings, row) = Default::default();
-        fleet.add(id.clone(), String::new(), settings, row, now);
+        backend_table.add(id.clone(), String::new(), settings, row, now);
         let domain = (*domain).to_owned();
-        fleet.opened(
+        backend_table.opened(
             &id,
             Facts { kind: "sim".into(), domain, durable: true, read_only: false },
             now,
         );
     }
-    let mut all = fleet.places().all.clone();
+    let mut all = backend_table.locations().all.clone();
     for place in &mut all {
         place.space = Some((2000, 1000));
     }
-    let places = Places::new(all);
+    let places = Locations::new(all);
     let policy = policy.parse::<Policy>().unwrap();
     let mut ids: Vec<&str> =
         certain(&policy, bytes, &places)?.into_iter().map(|place| place.id.as_str()).collect();

@@ -44,7 +44,7 @@ impl Fill {
         }
         self.checkpointer.serve_backends();
         self.await_checkpoint()?;
-        self.replicator.look_at_all();
+        self.replicator.rescan_all();
         self.await_contents()?;
         shared.registry.voting.change(|roster| roster.joining.insert(self.store, self.id.clone()));
         self.await_chains()?;
@@ -112,7 +112,7 @@ impl Fill {
 
     /// Returns whether the store lacks a content that can be copied to it.
     fn lacks(&self, root: &Cid, record: &ContentRecord) -> Result<bool> {
-        let places = self.replicator.registry().places();
+        let places = self.replicator.registry().locations();
         let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
         if record.refs == 0
             || has_good_copy(record, &self.id, &places)

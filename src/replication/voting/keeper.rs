@@ -104,7 +104,7 @@ impl Keeper {
         let mut wanted = self.candidates(&nodes, &roster);
         wanted.extend(roster.set.voters.clone());
         wanted.extend(roster.in_sync.clone());
-        registry.fleet().write().set_voters(wanted.values().cloned().collect());
+        registry.backend_table().write().set_voters(wanted.values().cloned().collect());
         let mut seen = self.observe(&wanted, &roster);
         seen.leaving =
             wanted.iter().filter(|(_, id)| is_leaving(id)).map(|(store, _)| *store).collect();
@@ -142,7 +142,7 @@ impl Keeper {
 
     /// Returns false if the user has asked for less than every file on this backend.
     fn is_in_service(&self, spec: &BackendSpec) -> bool {
-        let table = self.registry.fleet().read();
+        let table = self.registry.backend_table().read();
         let options = spec.options();
         table.get(&spec.id).is_some_and(|one| !one.record.draining && !one.record.read_only)
             && !table.moves.is_retiring(&spec.id)
@@ -179,7 +179,7 @@ impl Keeper {
     /// Finds the usable stores, and notes whether enough members accept writes.
     fn observe(&self, stores: &Stores, roster: &Roster) -> Observed {
         let voting = &self.registry.voting;
-        let places = self.registry.places();
+        let places = self.registry.locations();
         let markers = self.registry.markers();
         let accepts = |(store, id): &(&Uuid, &BackendId)| {
             markers.get(id) == Some(store) && places.get(id).is_some_and(|place| place.takes(0))

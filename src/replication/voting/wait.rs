@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::metadata::ContentRecord;
 use crate::replication::backend::registry::Registry;
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Places, Standing};
+use crate::replication::machine::{Locations, Standing};
 use crate::replication::policy::{Level, Policy};
 use crate::types::BackendId;
 
@@ -16,7 +16,7 @@ const STRAGGLER_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write waits while too few stores are in sync.
 const OBSTACLE_PATIENCE: Duration = Duration::from_secs(15);
 
-pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, places: &Places) -> bool {
+pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, places: &Locations) -> bool {
     let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
     copies.any(|copy| matches!(places.standing(copy), Some((_, Standing::Good))))
 }

@@ -7,7 +7,7 @@ use rustix::fs::StatVfs;
 
 /// Capacity and free space in bytes, counted as `df` does for `Use%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     /// Used plus available space. Excludes the blocks reserved for root (statvfs(3):
     /// `f_bfree - f_bavail`), which an unprivileged process cannot use.
     pub capacity: u64,
@@ -15,7 +15,7 @@ pub struct Room {
     pub available: u64,
 }
 
-impl Room {
+impl DiskSpace {
     /// Returns the space of the filesystem that contains `path`.
     ///
     /// # Errors
@@ -65,15 +65,15 @@ mod tests {
 
     #[test]
     fn root_reserve_is_neither_free_nor_used() {
-        let half_kept = Room::of(&disk(100, 90, 40));
-        assert_eq!(half_kept, Room { capacity: 50 * 4096, available: 40 * 4096 });
-        let plain = Room::of(&disk(100, 90, 90));
-        assert_eq!(plain, Room { capacity: 100 * 4096, available: 90 * 4096 });
+        let half_kept = DiskSpace::of(&disk(100, 90, 40));
+        assert_eq!(half_kept, DiskSpace { capacity: 50 * 4096, available: 40 * 4096 });
+        let plain = DiskSpace::of(&disk(100, 90, 90));
+        assert_eq!(plain, DiskSpace { capacity: 100 * 4096, available: 90 * 4096 });
     }
 
     #[test]
     fn absurd_statvfs_values_do_not_panic() {
-        let free_exceeds_total = Room::of(&disk(10, 20, u64::MAX));
+        let free_exceeds_total = DiskSpace::of(&disk(10, 20, u64::MAX));
         assert_eq!(free_exceeds_total.capacity, u64::MAX);
     }
 }

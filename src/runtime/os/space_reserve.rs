@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rustix::fs::FallocateFlags;
 
-use super::disk_space::Room;
+use super::disk_space::DiskSpace;
 
 pub(crate) struct SpaceReserve {
     pub path: PathBuf,
@@ -18,7 +18,7 @@ pub(crate) struct SpaceReserve {
 
 impl SpaceReserve {
     fn available(&self) -> Option<u64> {
-        Room::at(self.path.parent()?).ok().map(|room| room.available)
+        DiskSpace::at(self.path.parent()?).ok().map(|room| room.available)
     }
 
     /// Allocates the reserve, unless it exists or the disk is nearly full.

@@ -269,7 +269,7 @@ impl Attributes {
         // Dirty data in memory will need disk space too.
         let owed = self.budget.owed_bytes();
         let available = usage.available_bytes.saturating_sub(owed);
-        let places = self.replicator.registry().places();
+        let places = self.replicator.registry().locations();
         let behind_cache = if places.is_local_cache() {
             places.storable_bytes(&self.replicator.policies().base())
         } else {

@@ -14,7 +14,7 @@ use crate::content::{
     ContentError, LeafSpan, Link, Node as DagNode, Run, Zeros, parse_node, runs, seek,
 };
 use crate::metadata::InodeRecord;
-use crate::replication::{PatchedFile, ReplicationError, Replicator, Wanted, Whereabouts};
+use crate::replication::{PatchedFile, ReplicaLocations, ReplicationError, Replicator, Wanted};
 use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError, UpcomingLeaves};
 use crate::types::macros::component;
 use crate::types::{Cid, Ino, cid};
@@ -339,10 +339,10 @@ impl ContentReader {
     }
 
     /// Returns the known replica locations of `root`.
-    fn locations_of(&self, root: &Cid) -> Whereabouts {
-        self.replicator.whereabouts(root).unwrap_or_else(|error| {
+    fn locations_of(&self, root: &Cid) -> ReplicaLocations {
+        self.replicator.replica_locations(root).unwrap_or_else(|error| {
             tracing::debug!(%error, cid = %root, "cannot look up replica locations");
-            Whereabouts::default()
+            ReplicaLocations::default()
         })
     }
 
@@ -352,7 +352,7 @@ impl ContentReader {
         &self,
         source: &PrefetchSource<'_>,
         batch: &Range<u64>,
-        replica_locations: &Whereabouts,
+        replica_locations: &ReplicaLocations,
         upcoming: Option<&UpcomingLeaves>,
     ) -> (u64, bool) {
         let mut sent = false;

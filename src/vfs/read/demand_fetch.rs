@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::fetched_blocks::FetchedBlocks;
 use crate::content::ContentError;
-use crate::replication::{Replicator, Wanted, Whereabouts};
+use crate::replication::{ReplicaLocations, Replicator, Wanted};
 use crate::runtime::Step;
 use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
@@ -143,7 +143,7 @@ impl DemandFetch {
             }
             for wanted in missing_blocks {
                 let id = wanted.cid;
-                fetched.put(id, replicator.bring(wanted).await?);
+                fetched.put(id, replicator.fetch_block(wanted).await?);
             }
             Ok(())
         }))
@@ -192,7 +192,7 @@ impl DemandFetch {
     }
 
     /// Starts fetching the scope's missing blocks from the given replica locations.
-    pub fn fetch_missing(&self, replica_locations: &Whereabouts) {
+    pub fn fetch_missing(&self, replica_locations: &ReplicaLocations) {
         let missing_blocks = SCOPE.with_borrow_mut(|scope| match scope.as_mut() {
             Some(Scope { missing: Some(Missing::Blocks(missing_blocks)), .. }) => {
                 for wanted in missing_blocks.iter_mut() {

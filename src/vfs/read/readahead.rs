@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::replication::Whereabouts;
+use crate::replication::ReplicaLocations;
 use crate::store::{LocalStore, UpcomingLeaves};
 use crate::types::Cid;
 
@@ -37,7 +37,7 @@ const MAX_LOCAL_BATCHES: u32 = 2;
 pub(crate) struct Readahead {
     stream: Mutex<SequentialStream>,
     /// Cached replica locations, with the root CID that they belong to.
-    locations: Mutex<Option<(Cid, Whereabouts)>>,
+    locations: Mutex<Option<(Cid, ReplicaLocations)>>,
     /// Set at the first prefetch. It stays empty unless the store is a cache.
     upcoming: OnceLock<Option<Arc<UpcomingLeaves>>>,
 }
@@ -73,7 +73,11 @@ impl Readahead {
     }
 
     /// Returns the replica locations of `root`. `find` runs only when the root has changed.
-    pub fn locations(&self, root: Cid, find: impl FnOnce() -> Whereabouts) -> Whereabouts {
+    pub fn locations(
+        &self,
+        root: Cid,
+        find: impl FnOnce() -> ReplicaLocations,
+    ) -> ReplicaLocations {
         let mut known = self.locations.lock();
         if known.as_ref().is_none_or(|(cached, _)| *cached != root) {
             *known = Some((root, find()));

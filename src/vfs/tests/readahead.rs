@@ -222,7 +222,7 @@ fn seek_and_close_cancel_readahead() {
     cold.world.vfs().release(id).unwrap();
     let pace = Shutdown::default();
     let wait_for_prefetch = || {
-        while cold.world.vfs().shared.replicator.is_bringing() {
+        while cold.world.vfs().shared.replicator.is_downloading() {
             assert!(!pace.wait(Duration::from_millis(1)));
         }
     };

@@ -108,7 +108,7 @@ impl Backpressure {
         }
         let passes = self.store.request_eviction();
         let used = self.store.usage()?.used_bytes;
-        let queues = self.replicator.machine().lanes();
+        let queues = self.replicator.machine().queues();
         let mut number = 1;
         let mut least_used = used;
         let mut shrank_at = Instant::now();

@@ -55,7 +55,7 @@ impl DiskWatcher {
         if now != self.seen {
             let disks = |one: &Location| medium_of(&one.id, &one.domain, one.path.as_deref()).disks;
             let all: Vec<_> = now.1.iter().map(|one| (one.domain.as_str(), disks(one))).collect();
-            self.registry.fleet().write().set_shared_disks(merge(&all, target));
+            self.registry.backend_table().write().set_shared_disks(merge(&all, target));
             self.seen = now;
         }
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::metadata::Namespace;
 use crate::replication::Registry;
-use crate::replication::machine::Spent;
+use crate::replication::machine::MonthlyUsage;
 use crate::types::BackendId;
 
 /// The current month's usage, by backend.
-pub(crate) type Spending = BTreeMap<BackendId, Spent>;
+pub(crate) type Spending = BTreeMap<BackendId, MonthlyUsage>;
 
 /// Restores the usage that the previous session saved. Unreadable data resets it to zero.
 pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
@@ -27,7 +27,7 @@ pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
 /// Saves the usage if it differs from `saved`, and updates `saved` on success.
 pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved: &mut Spending) {
     registry.settle_spending();
-    let spent = registry.fleet().read().spent();
+    let spent = registry.backend_table().read().spent();
     if spent == *saved {
         return;
     }

@@ -237,7 +237,7 @@ impl Volume {
 
     /// Ends a quiesced session that the next one has replaced.
     pub(crate) fn retire(&self) {
-        self.wait_until(READ_DEADLINE, || !self.replicator.is_bringing());
+        self.wait_until(READ_DEADLINE, || !self.replicator.is_downloading());
         self.vfs.retire();
         self.replicator.stop();
         self.reads_shutdown.trigger();

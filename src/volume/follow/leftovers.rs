@@ -52,7 +52,7 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
             && (volume.vfs.journal().serves(&quorum)
                 || volume
                     .registry
-                    .places()
+                    .locations()
                     .all
                     .iter()
                     .all(|one| one.id.is_local() || !one.available))
@@ -92,6 +92,6 @@ pub(crate) fn expired(volume: &Volume) -> Option<Conflict> {
     // Discarding a leftover would also resolve a conflict that is its ancestor.
     let oldest = all.first().filter(|_| all.iter().all(|one| one.is_leftover))?;
     let age_s = volume.clock.now().seconds.saturating_sub(oldest.head.manifest.created.seconds);
-    let is_old = age_s > volume.upkeep.read().replication.collect_grace_s.cast_signed();
+    let is_old = age_s > volume.runtime_settings.read().replication.collect_grace_s.cast_signed();
     (is_old || all.len() > MAX_LEFTOVERS).then(|| oldest.clone())
 }

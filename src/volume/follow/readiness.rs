@@ -50,7 +50,7 @@ impl Volume {
         let policy = self.policy_in_effect();
         let copies = self
             .registry
-            .places()
+            .locations()
             .with(&DomainSet::default(), &policy, |one| self.may_write_to(&one.id));
         if copies < usize::from(policy.min) {
             let replica = if self.registry.is_local_cache() {

@@ -85,15 +85,15 @@ impl Stages<'_> {
         let config = &self.settings.config;
         let policy = config.policy();
         let cache = config.store.role == LocalRole::Cache;
-        let upkeep = config.upkeep();
+        let runtime_settings = config.runtime_settings();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
-        settings::apply_to_machine(&upkeep, &mut machine).map_err(usage)?;
+        settings::apply_to_machine(&runtime_settings, &mut machine).map_err(usage)?;
         let paused = self.namespace.is_queue_paused().map_err(failed)?;
-        self.registry.fleet().write().set_paused(None, paused);
-        self.registry.fleet().write().set_local_cache(cache);
-        self.registry.fleet().write().set_newest_proofs(self.namespace.stats().newest);
+        self.registry.backend_table().write().set_paused(None, paused);
+        self.registry.backend_table().write().set_local_cache(cache);
+        self.registry.backend_table().write().set_newest_proofs(self.namespace.stats().newest);
         if !self.registry.is_passive() {
-            self.registry.fleet().write().enable_return_checks();
+            self.registry.backend_table().write().enable_return_checks();
         }
         let new_role =
             self.sets_store_role() && apply_store_role(self.namespace, cache, self.events)?;

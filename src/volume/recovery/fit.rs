@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::config::{Config, LEAST_CACHE, LocalChange, LocalRole};
 use crate::metadata::{MetadataError, Namespace};
-use crate::runtime::Room;
+use crate::runtime::DiskSpace;
 use crate::store::RESERVE_BYTES;
 use crate::types::ByteSize;
 use crate::types::error::{Result, failed};
@@ -29,7 +29,7 @@ pub(super) fn fit_to_disk(
     needed: u64,
     local: &mut LocalChange,
 ) -> Result<Option<String>> {
-    let free = Room::at(dir).map_err(failed)?.available.saturating_sub(RESERVE_BYTES);
+    let free = DiskSpace::at(dir).map_err(failed)?.available.saturating_sub(RESERVE_BYTES);
     if needed <= free || local.role == Some(LocalRole::Cache) {
         return Ok(None);
     }

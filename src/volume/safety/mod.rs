@@ -22,12 +22,12 @@ use super::backend::unplugged;
 use super::handle::Volume;
 use super::workers::recovery_check::CheckRecord;
 use crate::backends::{Topic, public_warning};
-use crate::config::Upkeep;
+use crate::config::RuntimeSettings;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::operations::status::safety::{
     Backlog, ConflictSummary, Following, LockExpiry, Safety, UnreplicatedChanges,
 };
-use crate::replication::machine::{Candidate, Places};
+use crate::replication::machine::{Candidate, Locations};
 use crate::replication::{
     BlockCheck, Checkpointer, Conflict, Events, Follower, OutageContext, Registry, Replicator,
     WholePoints,
@@ -71,7 +71,7 @@ pub(crate) struct Assessor {
     whole_points: Arc<WholePoints>,
     vfs: Arc<Vfs>,
     replicator: Arc<Replicator>,
-    upkeep: Arc<RwLock<Upkeep>>,
+    runtime_settings: Arc<RwLock<RuntimeSettings>>,
     clock: Arc<dyn Clock>,
     follower: Option<Arc<Follower>>,
 }
@@ -85,7 +85,7 @@ impl Assessor {
             whole_points: Arc::clone(&volume.whole_points),
             vfs: Arc::clone(&volume.vfs),
             replicator: Arc::clone(&volume.replicator),
-            upkeep: Arc::clone(&volume.upkeep),
+            runtime_settings: Arc::clone(&volume.runtime_settings),
             clock: Arc::clone(&volume.clock),
             follower: volume.follower.clone(),
         }
@@ -94,10 +94,10 @@ impl Assessor {
     /// Calls `describe` with the current context of any outage.
     pub fn describe_outage(&self, describe: impl FnOnce(&OutageContext<'_>) -> String) -> String {
         let (places, paused) = {
-            let backends = self.registry.fleet().read();
-            (backends.places(), backends.is_paused())
+            let backends = self.registry.backend_table().read();
+            (backends.locations(), backends.is_paused())
         };
-        let settings = self.upkeep.read().replication.clone();
+        let settings = self.runtime_settings.read().replication.clone();
         describe(&OutageContext {
             namespace: &self.namespace,
             places: &places,
@@ -118,7 +118,7 @@ impl Assessor {
             Duration::ZERO
         };
 
-        let mut warnings = warnings(&self.registry.places());
+        let mut warnings = warnings(&self.registry.locations());
         let mut public_backends = Vec::new();
         for spec in self.registry.specs() {
             if let Some(warning) = public_warning(&spec) {
@@ -221,7 +221,7 @@ impl Assessor {
     }
 
     /// Returns the facts that do not depend on the files, and the worst values of the others.
-    fn backend_facts(&self, backend: &Candidate, places: &Places) -> BackendFacts {
+    fn backend_facts(&self, backend: &Candidate, places: &Locations) -> BackendFacts {
         let id = &backend.id;
         let check = CheckRecord::load(&self.namespace, id);
         let check = check.unwrap_or_else(|error| CheckRecord::unreadable(&error));
@@ -262,9 +262,9 @@ impl Assessor {
 
     /// Returns the locations, and the backends whose copies the coverage may count wrongly: their
     /// check has not ended, or it has found damage that is not recorded yet.
-    fn backends_being_checked(&self) -> (Arc<Places>, Vec<BackendId>) {
-        let backends = self.registry.fleet().read();
-        let places = backends.places();
+    fn backends_being_checked(&self) -> (Arc<Locations>, Vec<BackendId>) {
+        let backends = self.registry.backend_table().read();
+        let places = backends.locations();
         let mut unchecked = backends.returned();
         drop(backends);
         let records = self.namespace.backend_records().unwrap_or_else(|error| {
@@ -316,16 +316,16 @@ pub(crate) fn following(follower: &Follower) -> Following {
 }
 
 /// Returns whether a backend holds replicas on a different device than the volume folder.
-fn is_remote(backend: &Candidate, places: &Places) -> bool {
+fn is_remote(backend: &Candidate, places: &Locations) -> bool {
     let local = places.get(&BackendId::local());
     backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
 }
 
-fn protects(backend: &Candidate, places: &Places) -> bool {
+fn protects(backend: &Candidate, places: &Locations) -> bool {
     is_remote(backend, places) && !backend.given_up
 }
 
-fn is_unreadable(holders: &Holders, places: &Places) -> bool {
+fn is_unreadable(holders: &Holders, places: &Locations) -> bool {
     if holders.copies.is_empty() {
         // A cache holds new files without a replica record.
         return holders.all_bad || !places.is_local_cache();
@@ -334,12 +334,12 @@ fn is_unreadable(holders: &Holders, places: &Places) -> bool {
 }
 
 /// Returns the backends that share a disk with the volume folder.
-pub(crate) fn same_disk_backends(places: &Places) -> impl Iterator<Item = &Candidate> {
+pub(crate) fn same_disk_backends(places: &Locations) -> impl Iterator<Item = &Candidate> {
     places.all.iter().filter(|one| !one.id.is_local() && one.durable && !is_remote(one, places))
 }
 
 /// Returns a warning for each backend that shares a disk with the volume folder.
-pub(crate) fn warnings(places: &Places) -> Vec<String> {
+pub(crate) fn warnings(places: &Locations) -> Vec<String> {
     let warn = |backend: &Candidate| {
         format!(
             "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",

@@ -11,7 +11,7 @@ pub(crate) mod unconfirmed;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::config::{ReplicationConfig, Upkeep};
+use crate::config::{ReplicationConfig, RuntimeSettings};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{Policy, canonical_rule};
 use crate::types::cid::sha256;
@@ -31,11 +31,14 @@ pub(crate) fn offline_grace(config: &ReplicationConfig) -> Duration {
 ///
 /// # Errors
 /// Returns a message for the user if the cost ceiling is invalid.
-pub(crate) fn apply_to_machine(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<()> {
-    let config = &upkeep.replication;
+pub(crate) fn apply_to_machine(
+    runtime_settings: &RuntimeSettings,
+    options: &mut MachineOptions,
+) -> Result<()> {
+    let config = &runtime_settings.replication;
     let samples = config.sample_contents.min(MAX_SAMPLE_CONTENTS) as usize;
     let scrub = Duration::from_hours(24 * config.scrub_days);
-    options.cost_ceiling = upkeep.capacity.ceiling().map_err(usage)?;
+    options.cost_ceiling = runtime_settings.capacity.ceiling().map_err(usage)?;
     options.probe_interval = Duration::from_secs(config.probe_interval_s);
     options.retry_interval = Duration::from_secs(config.retry_interval_s);
     options.check_interval = Duration::from_secs(config.check_interval_s);

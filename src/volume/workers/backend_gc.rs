@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 
 use super::overdue;
 use super::recovery_check::RecoveryCheck;
-use crate::config::{ReplicationConfig, Upkeep};
+use crate::config::{ReplicationConfig, RuntimeSettings};
 use crate::metadata::EventKind;
 use crate::replication::{
     BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
@@ -42,7 +42,7 @@ struct BackendGcWorker {
     clock: Arc<dyn Clock>,
     created: Timestamp,
     shutdown: Shutdown,
-    upkeep: Arc<RwLock<Upkeep>>,
+    runtime_settings: Arc<RwLock<RuntimeSettings>>,
 }
 
 /// Starts the backend garbage collection thread.
@@ -55,7 +55,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
         clock: Arc::clone(&volume.clock),
         created: volume.identity.created,
         shutdown: volume.shutdown.clone(),
-        upkeep: Arc::clone(&volume.upkeep),
+        runtime_settings: Arc::clone(&volume.runtime_settings),
     };
     worker.start()
 }
@@ -68,7 +68,7 @@ impl BackendGcWorker {
         let schedule =
             Schedule::new(POLL_INTERVAL, self.shutdown.clone(), self.registry.activity().clone());
         Worker::new("cairn-gc").every(schedule, move || {
-            let Some((interval, grace)) = interval_and_grace(&self.upkeep.read().replication)
+            let Some((interval, grace)) = interval_and_grace(&self.runtime_settings.read().replication)
             else {
                 return Next::Continue;
             };

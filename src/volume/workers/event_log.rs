@@ -37,7 +37,7 @@ impl EventLogWorker {
         let upload_log = Arc::clone(&log);
         let schedule = Schedule::new(UPLOAD_INTERVAL, shutdown.clone(), activity.clone());
         Worker::new("cairn-events-out").every(schedule, move || {
-            files.bring(&upload_log);
+            files.synchronize(&upload_log);
             Next::Continue
         })?;
         Worker::new("cairn-events").run(move || {

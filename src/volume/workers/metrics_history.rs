@@ -67,7 +67,7 @@ impl MetricsSampler {
             (Metric::BelowTarget, "", to_f64(below_target)),
             (Metric::Queue, "", to_f64(stats.queued)),
         ];
-        let costs = registry.fleet().read().costs().0;
+        let costs = registry.backend_table().read().costs().0;
         if costs.0 > 0 {
             all.push((Metric::Cost, "", to_f64(costs.0) / 1e6));
         }

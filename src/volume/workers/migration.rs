@@ -86,7 +86,7 @@ impl MigrationWorker {
 
     /// Completes the drains that have moved the replicas of all present files.
     fn evacuate_drained(&self) -> Result<()> {
-        let places = self.replicator.machine().places();
+        let places = self.replicator.machine().locations();
         let mut drained: Vec<_> = places.all.iter().filter(|place| place.draining).collect();
         if !drained.is_empty() {
             let held = self.membership.namespace.stats().backends;
@@ -115,7 +115,7 @@ impl MigrationWorker {
     /// Returns whether a backend has a whole state, and its successor is still on the way to one.
     fn is_last_whole(&self, from: &BackendId, to: &BackendId) -> Result<bool> {
         let namespace = &self.membership.namespace;
-        let places = self.replicator.machine().places();
+        let places = self.replicator.machine().locations();
         let points = namespace.points.list();
         let has_lost_files = namespace.holdings.coverage().files(|holders| holders.all_bad) > 0;
         let may_catch_up = namespace.stats().queued > 0 && !has_lost_files;
@@ -147,7 +147,7 @@ impl MigrationWorker {
                 (record.kind, &record.from, &record.to)
             {
                 let left = self.evacuate(from, Some(to))?;
-                let places = self.replicator.machine().places();
+                let places = self.replicator.machine().locations();
                 let is_lost = places.get(from).is_none_or(|place| place.given_up);
                 if (left.versions > 0 && !is_lost)
                     || self.is_last_whole(from, to)?

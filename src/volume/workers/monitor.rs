@@ -11,7 +11,7 @@ use super::eviction;
 use super::idle::IdleDetector;
 use super::metrics_history::MetricsSampler;
 use crate::backends::Usage;
-use crate::config::{EventsConfig, Upkeep};
+use crate::config::{EventsConfig, RuntimeSettings};
 use crate::metadata::{EventKind, Namespace};
 use crate::replication::machine::DomainSet;
 use crate::replication::{
@@ -48,7 +48,7 @@ pub(crate) struct Monitor {
     store: Arc<LocalStore>,
     evictor: Arc<Evictor>,
     config: EventsConfig,
-    upkeep: Arc<RwLock<Upkeep>>,
+    runtime_settings: Arc<RwLock<RuntimeSettings>>,
     states: HashMap<BackendId, BackendState>,
     /// The pins below their minimum at the last check, while an unplugged disk is or was the cause.
     awaiting_disk: Option<u64>,
@@ -169,7 +169,7 @@ impl Monitor {
             store: Arc::clone(&volume.store),
             evictor: Arc::clone(&volume.evictor),
             config: volume.config.events.clone(),
-            upkeep: Arc::clone(&volume.upkeep),
+            runtime_settings: Arc::clone(&volume.runtime_settings),
             states: HashMap::new(),
             awaiting_disk: None,
             last_slow_check: None,
@@ -267,7 +267,7 @@ impl Monitor {
     fn awaits_disk(&mut self, count: u64) -> bool {
         let is_unplugged = count > 0 && self.registry.awaits_only_disks() && {
             let policy = self.policies.base();
-            self.registry.places().configured(&DomainSet::default(), &policy)
+            self.registry.locations().configured(&DomainSet::default(), &policy)
                 >= usize::from(policy.min)
         };
         let before = self.awaiting_disk;
@@ -296,7 +296,7 @@ impl Monitor {
 
     fn check_capacity(&self, statuses: &[BackendStatus]) {
         let max_percent = self.config.full_percent;
-        let capacity = self.upkeep.read().capacity.clone();
+        let capacity = self.runtime_settings.read().capacity.clone();
         if let Some(mut space) = local_space(&self.store) {
             let used = space.used_bytes.unwrap_or_default();
             // A cache fills its disk by design. Data that it cannot evict has other alarms.
@@ -336,8 +336,8 @@ impl Monitor {
             &threshold_condition(bytes, limit, message),
         );
         let ((costs, ceiling), used_up) = {
-            let fleet = self.registry.fleet().read();
-            (fleet.costs(), fleet.used_up())
+            let backend_table = self.registry.backend_table().read();
+            (backend_table.costs(), backend_table.used_up())
         };
         let forecast = self.registry.cost_forecast();
         let cause = ceiling.map_or(AlarmCondition::Absent, |ceiling| {

@@ -64,9 +64,9 @@ fn stopping(blocks: &[Block]) -> (Leaves, Receiver<()>, Sender<()>) {
     let (reached, stopped) = channel();
     let (leave, go_on) = channel();
     let go_on = Mutex::new(go_on);
-    let shelf = PausingSource { blocks: blocks.to_vec(), stop: 150, reached, go_on };
+    let car_folder = PausingSource { blocks: blocks.to_vec(), stop: 150, reached, go_on };
     let rows = blocks.iter().map(|block| (block.cid, LEN)).collect();
-    (Leaves::new(rows, Arc::new(shelf)), stopped, leave)
+    (Leaves::new(rows, Arc::new(car_folder)), stopped, leave)
 }
 
 /// Counts pins, excluding Kubo's own pin of the empty directory.

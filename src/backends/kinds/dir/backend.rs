@@ -19,7 +19,7 @@ use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::backends::operation::may_use_reserve;
 use crate::backends::settings::PlaceOptions;
-use crate::runtime::{Room, SpaceReserve, Worker};
+use crate::runtime::{DiskSpace, SpaceReserve, Worker};
 use crate::types::{Block, Cid};
 
 /// Reason reported when the backend is read-only without being configured that way.
@@ -257,8 +257,9 @@ impl Backend for DirBackend {
     async fn usage(&self) -> Result<Usage> {
         self.run(|blocks| {
             blocks.root_dir.check()?;
-            let Room { capacity: size, available: free } = Room::under(&blocks.root_dir.blocks)
-                .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
+            let DiskSpace { capacity: size, available: free } =
+                DiskSpace::under(&blocks.root_dir.blocks)
+                    .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
             let used = blocks.used(blocks.counter.known());
             let left = |limit: u64| used.map(|used| limit.saturating_sub(used).min(free));
             Ok(Usage {

@@ -106,9 +106,9 @@ impl KuboBackend {
     }
 
     /// Returns which of `blocks`, whose data Kubo has, are protected by one of this folder's pins.
-    /// With `surely`, reloads the pins before omitting a block, so that pins made by other writers
+    /// With `must_be_current`, reloads the pins before omitting a block, so that pins made by other writers
     /// count too.
-    pub(crate) async fn held(&self, blocks: &[Row], surely: bool) -> Result<HashSet<Cid>> {
+    pub(crate) async fn held(&self, blocks: &[Row], must_be_current: bool) -> Result<HashSet<Cid>> {
         if blocks.is_empty() {
             return Ok(HashSet::new());
         }
@@ -125,7 +125,7 @@ impl KuboBackend {
             .collect();
         let answers: Vec<Option<Cid>> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
         held.extend(answers.into_iter().flatten());
-        if surely && blocks.iter().any(|(id, _)| !held.contains(id)) {
+        if must_be_current && blocks.iter().any(|(id, _)| !held.contains(id)) {
             self.refresh().await?;
             held.extend(self.held_by_inventory(blocks).await?);
         }

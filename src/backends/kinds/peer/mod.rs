@@ -25,8 +25,8 @@ use self::address::Address;
 pub use self::address::PORT;
 use self::members::Endpoint;
 use self::wire::{
-    ASKED_MAX, BODY_MAX, CAR, Description, FORMAT, JournalSupport, Page, RAW, Role, STORE, Said,
-    Stored,
+    ASKED_MAX, BODY_MAX, CAR, Description, ErrorBody, FORMAT, JournalSupport, Page, RAW, Role,
+    STORE, Stored,
 };
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
@@ -175,7 +175,7 @@ impl NodeClient {
 
     /// Converts an error response to a [`BackendError`].
     fn refused(&self, status: StatusCode, said: &[u8]) -> BackendError {
-        if let Ok(Said { kind, message }) = serde_json::from_slice(said) {
+        if let Ok(ErrorBody { kind, message }) = serde_json::from_slice(said) {
             let message = format!("{} reported: {}", self.at, client::said(&message));
             return BackendError::new(wire::kind_of(&kind), message);
         }

@@ -69,12 +69,15 @@ pub(crate) struct JournalSupport {
 
 /// Body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
+pub struct ErrorBody {
     /// Name of an [`ErrorKind`].
     pub kind: String,
     /// Human-readable description.
     pub message: String,
 }
+
+// The name under which earlier releases exported this type.
+pub use self::ErrorBody as Said;
 
 /// Response to `POST /v1/blocks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

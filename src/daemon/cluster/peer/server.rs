@@ -24,7 +24,7 @@ use super::messages::{
 use crate::admin::remote::admit_forwarded;
 use crate::backends::ErrorKind;
 use crate::backends::peer::members::STORE_PATH;
-use crate::backends::peer::wire::Said;
+use crate::backends::peer::wire::ErrorBody;
 use crate::daemon::cluster::elector::Elector;
 use crate::daemon::placement::{Placement, describes_file, placement};
 use crate::metadata::EventKind;
@@ -78,7 +78,7 @@ async fn admit_to_store(State(server): State<Server>, request: Request, next: Ne
     let message = "it does not know the caller as a node of its cluster".to_owned();
     (
         StatusCode::UNAUTHORIZED,
-        Json(Said { kind: ErrorKind::Unavailable.as_str().to_owned(), message }),
+        Json(ErrorBody { kind: ErrorKind::Unavailable.as_str().to_owned(), message }),
     )
         .into_response()
 }

@@ -21,7 +21,7 @@ fn with_one() -> (Registry, BackendId, Arc<MemoryBackend>) {
 }
 
 fn epoch_of(registry: &Registry) -> u64 {
-    registry.fleet().read().epoch()
+    registry.backend_table().read().epoch()
 }
 
 fn fail(registry: &Registry, id: &BackendId, kind: ErrorKind) -> BackendState {
@@ -127,7 +127,7 @@ fn unopened_backend_counts_as_expected_location() {
     let spec = BackendSpec { id: "x".parse().unwrap(), url: "file:///x".into() };
     let error = BackendError::new(ErrorKind::Unavailable, "not mounted");
     registry.add(spec, BackendRecord::default(), Err(error));
-    let places = registry.places();
+    let places = registry.locations();
     let none = DomainSet::default();
     let policy = Policy::default();
     assert_eq!((places.reachable(&none, 0, &policy), places.configured(&none, &policy)), (1, 2));

@@ -144,7 +144,7 @@ impl Checkpointer {
     }
 
     fn least(&self, policy: &Policy) -> usize {
-        let configured = self.registry.places().configured(&DomainSet::default(), policy);
+        let configured = self.registry.locations().configured(&DomainSet::default(), policy);
         policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
     }
 
@@ -153,7 +153,7 @@ impl Checkpointer {
     fn requirements(&self, sequence: u64, policy: &Policy) -> [Requirement; 2] {
         let mut holders = self.state.lock().complete.clone();
         holders.retain(|_, held| *held >= sequence);
-        let places = self.registry.places();
+        let places = self.registry.locations();
         let held = domains_of(&places, holders.keys(), policy.distinct);
         let devices = domains_of(&places, holders.keys(), Domain::Device);
         let wanted = self.wanted(policy);

@@ -126,7 +126,7 @@ impl Checkpointer {
 
     pub(super) fn trim(&self, id: &BackendId, source: &Source<'_>, trim: Trim) -> Result<()> {
         let result = self.streams.trim(id, source, trim);
-        self.registry.upkeep.note(id, Topic::Trimming, &result);
+        self.registry.maintenance_failures.note(id, Topic::Trimming, &result);
         result
     }
 

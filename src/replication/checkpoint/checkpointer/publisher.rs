@@ -234,7 +234,7 @@ impl<'c> Publisher<'c> {
     fn is_gathering(&self, source: &Source<'_>, have: u64) -> bool {
         let checkpointer = self.checkpointer;
         let gather =
-            checkpointer.registry.places().get(self.id).and_then(|one| one.settings.gather);
+            checkpointer.registry.locations().get(self.id).and_then(|one| one.settings.gather);
         let gather = gather.filter(|gather| *gather > checkpointer.options.delta_interval);
         charges_per_write(source)
             && checkpointer.state.lock().awaited <= have
@@ -567,7 +567,7 @@ impl<'c> Publisher<'c> {
         let trimmed = self.trim(source, &manifest, &second);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {
-            checkpointer.registry.upkeep.note(id, Topic::Trimming, &trimmed);
+            checkpointer.registry.maintenance_failures.note(id, Topic::Trimming, &trimmed);
         }
         unless_deletion_is_refused(trimmed)
     }

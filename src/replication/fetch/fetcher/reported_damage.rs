@@ -1,7 +1,7 @@
 //! Passes the damage that a node's reads have found to its cluster's leader, which repairs it.
 
 use crate::replication::error::Result;
-use crate::replication::fetch::replica_locations::Whereabouts;
+use crate::replication::fetch::replica_locations::ReplicaLocations;
 use crate::replication::replicator::Replicator;
 use crate::replication::scrub::suspects::Damage;
 use crate::types::{Block, Cid};
@@ -37,7 +37,7 @@ impl Replicator {
             return Ok(());
         }
 
-        let sources = fetcher.registry.sources(0, &Whereabouts::default(), false);
+        let sources = fetcher.registry.sources(0, &ReplicaLocations::default(), false);
         if let Some(source) = sources.into_iter().find(|source| source.id == damage.backend) {
             let block = Block { cid, data: fetcher.block(&cid)? };
             self.bridge().block_on(fetcher.repair(source, block));

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::read_stats::{Doubt, Misled, Speed, Trust};
+use super::read_stats::{PenaltyScore, ReadFault, Speed, Trust};
 use crate::backends::{BackendError, Condition, ErrorKind};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::BackendState;
@@ -59,7 +59,7 @@ pub struct Health {
     /// Moving average of the time to upload 1 MiB; zero before the first measurement.
     pub send_mib: Duration,
     /// Penalty for corrupt blocks, missing blocks and flapping.
-    pub doubt: Doubt,
+    pub doubt: PenaltyScore,
     /// Bytes of valid blocks read since startup.
     pub read_bytes: u64,
     /// Latency histogram of successful requests; see [`BUCKETS`].
@@ -121,7 +121,7 @@ impl Health {
             condition: None,
             latency: Duration::ZERO,
             speed: Speed::default(),
-            doubt: Doubt::default(),
+            doubt: PenaltyScore::default(),
             read_bytes: 0,
             latencies: [0; BUCKETS],
             send_mib: Duration::ZERO,
@@ -136,7 +136,7 @@ impl Health {
         }
     }
 
-    /// Returns the values that the planner sees in [`crate::replication::machine::Places`].
+    /// Returns the values that the planner sees in [`crate::replication::machine::Locations`].
     pub(crate) fn in_places(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
         (self.state, self.given_up, self.trusted_since, self.pace())
     }
@@ -253,7 +253,7 @@ impl Health {
             let soon = since(self.last_down, now) < FLAP_WINDOW;
             self.flaps = if soon { self.flaps.saturating_add(1) } else { 0 };
             if self.flaps > 0 {
-                self.doubt.add(Misled::Flapped, now);
+                self.doubt.add(ReadFault::Flapped, now);
             }
             self.last_down = now;
             self.away_since = Some(now);
@@ -324,7 +324,7 @@ impl Health {
         self.given_up = false;
         self.distrust(now);
         (self.answers, self.failures, self.flaps) = (0, 0, 0);
-        self.doubt = Doubt::default();
+        self.doubt = PenaltyScore::default();
         self.last_down = Timestamp::default();
         self.unproven = None;
         self.state = state;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::health::Health;
-use super::monthly_usage::Spent;
+use super::monthly_usage::MonthlyUsage;
 use crate::backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::BackendState;
@@ -53,7 +53,7 @@ pub struct Member {
     pub(super) held: u64,
     pub(super) held_then: u64,
     /// Requests and egress in the current month.
-    pub(super) spent: Spent,
+    pub(super) spent: MonthlyUsage,
 }
 
 impl Member {

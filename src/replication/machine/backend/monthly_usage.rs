@@ -12,7 +12,7 @@ const MIN_ELAPSED: i64 = DAY;
 
 /// Requests and bytes read in one month (UTC).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spent {
+pub struct MonthlyUsage {
     /// Months since the year 0.
     pub month: i64,
     /// Bytes downloaded.
@@ -45,7 +45,7 @@ pub fn month_of(at: Timestamp) -> i64 {
     month
 }
 
-impl Spent {
+impl MonthlyUsage {
     /// Resets the counters if `now` is in a different month, including after a clock change.
     pub fn turn(&mut self, now: Timestamp) {
         let month = month_of(now);
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn monthly_usage_resets_and_is_extrapolated() {
         let price = Price { gb_out: Micros(90_000), request: Micros(5), ..Price::default() };
-        let mut spent = Spent::default();
+        let mut spent = MonthlyUsage::default();
         let middle = at("2026-11-16T00:00:00Z");
         spent.turn(middle);
         (spent.bytes_out, spent.requests) = (2_000_000_000, 1000);

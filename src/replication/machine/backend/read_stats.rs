@@ -135,14 +135,14 @@ impl Speed {
 
 /// A backend's penalty score for bad reads, which decays over time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Doubt {
+pub struct PenaltyScore {
     points: u32,
     at: Timestamp,
 }
 
 /// A fault that adds penalty points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Misled {
+pub enum ReadFault {
     /// The backend returned data that does not match the block's hash.
     WrongBytes,
     /// The backend lacks a block that it is recorded as holding.
@@ -162,7 +162,7 @@ pub enum Trust {
     Bad,
 }
 
-impl Doubt {
+impl PenaltyScore {
     const WRONG: u32 = 8;
     const MAX_POINTS: u32 = 64;
 
@@ -172,10 +172,10 @@ impl Doubt {
     }
 
     /// Adds the penalty for a fault observed at `now`.
-    pub fn add(&mut self, what: Misled, now: Timestamp) {
+    pub fn add(&mut self, what: ReadFault, now: Timestamp) {
         let more = match what {
-            Misled::WrongBytes => Self::WRONG,
-            Misled::Missing | Misled::Flapped => 1,
+            ReadFault::WrongBytes => Self::WRONG,
+            ReadFault::Missing | ReadFault::Flapped => 1,
         };
         // Minor faults never add up to the penalty for corrupt data.
         let most = if more == Self::WRONG { Self::MAX_POINTS } else { Self::WRONG - 1 };
@@ -257,21 +257,21 @@ mod tests {
 
     #[test]
     fn penalties_decay_and_minor_faults_are_capped() {
-        let mut doubt = Doubt::default();
+        let mut doubt = PenaltyScore::default();
         assert_eq!(doubt.trust(at(0)), Trust::Good);
         for _ in 0..1000 {
-            doubt.add(Misled::Missing, at(0));
+            doubt.add(ReadFault::Missing, at(0));
         }
         assert_eq!(doubt.trust(at(0)), Trust::Doubtful);
         assert_eq!(doubt.trust(at(60)), Trust::Good);
-        doubt.add(Misled::WrongBytes, at(60));
+        doubt.add(ReadFault::WrongBytes, at(60));
         assert_eq!(doubt.trust(at(60)), Trust::Bad);
         assert_eq!(doubt.trust(at(71)), Trust::Doubtful);
         assert_eq!(doubt.trust(at(120)), Trust::Good);
         for _ in 0..1000 {
-            doubt.add(Misled::WrongBytes, at(120));
+            doubt.add(ReadFault::WrongBytes, at(120));
         }
-        doubt.add(Misled::Flapped, at(120));
+        doubt.add(ReadFault::Flapped, at(120));
         assert_eq!(doubt.trust(at(120)), Trust::Bad);
         assert_eq!(doubt.trust(at(220)), Trust::Good, "the penalty is capped");
     }

@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 
 use super::health::{Health, HealthChange, ReturnCheck};
 use super::member::{Facts, Member};
-use super::monthly_usage::Spent;
+use super::monthly_usage::MonthlyUsage;
 use super::shared_disks::SharedDisks;
 use crate::backends::{BackendError, Micros, PlaceSettings, Usage, kind_of};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::{BackendState, BackendStatus};
-use crate::replication::machine::planning::locations::{Candidate, Places};
+use crate::replication::machine::planning::locations::{Candidate, Locations};
 use crate::replication::machine::planning::migration_set::Moves;
 use crate::replication::machine::time::since;
 use crate::types::{BackendId, Timestamp};
@@ -35,7 +35,7 @@ pub(crate) enum BackendAccess {
 
 /// The table of a volume's backends.
 #[derive(Debug, Clone)]
-pub struct Fleet {
+pub struct BackendTable {
     local: [String; 4],
     grace: Duration,
     members: BTreeMap<BackendId, Member>,
@@ -66,7 +66,7 @@ pub struct Fleet {
 
 /// Cached planner snapshot, kept until the table changes. Every result and scan needs one.
 #[derive(Debug, Default)]
-struct CachedLocations(Mutex<Option<Arc<Places>>>);
+struct CachedLocations(Mutex<Option<Arc<Locations>>>);
 
 /// A clone starts with an empty cache, because it changes independently.
 impl Clone for CachedLocations {
@@ -83,7 +83,7 @@ fn names(device: &str, settings: &PlaceSettings, here: &[String; 4]) -> [String;
     [device.to_owned(), host, or(&settings.site, site), or(&settings.provider, provider)]
 }
 
-impl Fleet {
+impl BackendTable {
     /// Creates an empty table. `local_domain` is the local store's failure domain, and `grace` is
     /// how long the replicas on an unreachable backend keep counting.
     #[must_use]
@@ -226,7 +226,7 @@ impl Fleet {
             least_free: None,
             held: 0,
             held_then: 0,
-            spent: Spent::default(),
+            spent: MonthlyUsage::default(),
         };
         member.set_url(url);
         self.members.insert(id, member);
@@ -430,7 +430,7 @@ impl Fleet {
         given_up
     }
 
-    /// Returns the time at which [`Fleet::tick`] will next report a change.
+    /// Returns the time at which [`BackendTable::tick`] will next report a change.
     #[must_use]
     pub fn due(&self) -> Option<Timestamp> {
         self.members.values().filter_map(|member| member.health.due(member.grace(self.grace))).min()
@@ -607,12 +607,12 @@ impl Fleet {
 
     /// Returns each backend's usage in the current month.
     #[must_use]
-    pub fn spent(&self) -> BTreeMap<BackendId, Spent> {
+    pub fn spent(&self) -> BTreeMap<BackendId, MonthlyUsage> {
         self.members.iter().map(|(id, member)| (id.clone(), member.spent)).collect()
     }
 
     /// Restores the usage that an earlier session recorded in the same month.
-    pub fn resume_spent(&mut self, spent: &BTreeMap<BackendId, Spent>, now: Timestamp) {
+    pub fn resume_spent(&mut self, spent: &BTreeMap<BackendId, MonthlyUsage>, now: Timestamp) {
         for (id, member) in &mut self.members {
             if let Some(before) = spent.get(id) {
                 member.spent = *before;
@@ -651,12 +651,12 @@ impl Fleet {
 
     /// Returns a snapshot of all locations for the planner.
     #[must_use]
-    pub fn places(&self) -> Arc<Places> {
+    pub fn locations(&self) -> Arc<Locations> {
         let mut cached = self.cached.0.lock();
         Arc::clone(cached.get_or_insert_with(|| Arc::new(self.seen())))
     }
 
-    fn seen(&self) -> Places {
+    fn seen(&self) -> Locations {
         let local = Candidate {
             id: BackendId::local(),
             domains: self.local.clone(),
@@ -701,7 +701,7 @@ impl Fleet {
         };
         let all = std::iter::once(local).chain(self.members.iter().map(candidate));
         let all = all.map(|one| self.without_stale_device(self.shared_disks.applied_to(one)));
-        let mut places = Places::new(all.collect());
+        let mut places = Locations::new(all.collect());
         places.moves = Arc::clone(&self.moves);
         places.thrifty = self.is_thrifty();
         let unplugged = self.members.iter().filter(|(_, one)| one.allowed_absence().is_some());

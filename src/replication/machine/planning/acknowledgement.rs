@@ -2,7 +2,7 @@
 //! Performs no I/O.
 
 use super::level::LevelProgress;
-use super::locations::{DomainSet, Places};
+use super::locations::{DomainSet, Locations};
 use crate::replication::policy::{Domain, OnDegraded};
 use crate::types::BackendId;
 
@@ -100,7 +100,7 @@ impl Waiter {
 
 /// Returns the failure domains of the local replica and of those `backends` that hold replicas.
 pub(crate) fn domains_of<'b>(
-    places: &Places,
+    places: &Locations,
     backends: impl IntoIterator<Item = &'b BackendId>,
     kind: Domain,
 ) -> DomainSet {

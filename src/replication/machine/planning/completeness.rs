@@ -1,6 +1,6 @@
 //! Decides whether a policy gives a backend every file, or only a share. Performs no I/O.
 
-use super::locations::{Candidate, DomainSet, Places, Standing};
+use super::locations::{Candidate, DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord};
 use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Policy, Strategy};
@@ -17,7 +17,7 @@ fn is_eligible(place: &Candidate, policy: &Policy) -> bool {
         && !policy.exclude.contains(&place.id)
 }
 
-impl Places {
+impl Locations {
     /// Returns whether every content under `policy` is due to the backend, whatever its CID.
     pub(crate) fn gets_every_file(&self, id: &BackendId, policy: &Policy) -> bool {
         let Some(number) = self.number(id) else { return false };

@@ -1,6 +1,6 @@
 //! Measures a content's progress towards its policy's acknowledgement level. Performs no I/O.
 
-use super::locations::{DomainSet, Places, Standing};
+use super::locations::{DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
 use crate::replication::policy::{Level, Policy};
 use crate::types::{BackendId, Timestamp};
@@ -23,7 +23,7 @@ pub struct LevelProgress {
 impl LevelProgress {
     /// Like [`LevelProgress::of`], for the acknowledgement of a write. The written bytes are on the
     /// local disk, so the write does not wait for the rest of a recovered file to be downloaded.
-    pub(crate) fn of_write(record: &ContentRecord, policy: &Policy, places: &Places) -> Self {
+    pub(crate) fn of_write(record: &ContentRecord, policy: &Policy, places: &Locations) -> Self {
         let progress = Self::of(Some(record), policy, places);
         let has_local = record.copies.iter().any(|copy| copy.backend.is_local());
         if has_local || progress.have == 0 || places.local_replica().is_none() {
@@ -41,7 +41,7 @@ impl LevelProgress {
 
     /// Computes the progress of `record`. `None` stands for a content that exists only locally.
     #[must_use]
-    pub fn of(record: Option<&ContentRecord>, policy: &Policy, places: &Places) -> Self {
+    pub fn of(record: Option<&ContentRecord>, policy: &Policy, places: &Locations) -> Self {
         let local = places.local_replica();
         let domain = |number: usize| places.domain(number, policy.distinct);
         let mut held =

@@ -66,7 +66,7 @@ pub struct DomainSet {
 
 /// A snapshot of all locations, including the local store.
 #[derive(Debug, Clone, Default)]
-pub struct Places {
+pub struct Locations {
     /// The locations, in no particular order.
     pub all: Vec<Candidate>,
     /// Queried for every planned replica. A fast hash is safe because users choose the IDs.
@@ -169,7 +169,7 @@ impl DomainSet {
     }
 }
 
-impl Places {
+impl Locations {
     /// Returns how many more bytes the backends can take under `policy`, or `None` if too few accept
     /// writes. A backend that reports no limit counts as 1 PiB.
     pub(crate) fn storable_bytes(&self, policy: &Policy) -> Option<u64> {

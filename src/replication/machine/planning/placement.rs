@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use super::locations::{Candidate, DomainSet, Places};
+use super::locations::{Candidate, DomainSet, Locations};
 use crate::metadata::PinState;
 use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Policy, Strategy};
@@ -181,7 +181,7 @@ pub fn choose(
     wanted: &Wanted<'_>,
     covered: &DomainSet,
     damaged: &[usize],
-    places: &Places,
+    places: &Locations,
 ) -> Choice {
     let policy = wanted.policy;
     let in_tier =
@@ -250,7 +250,11 @@ pub fn choose(
 /// Returns the backends that get a new content of `bytes` bytes regardless of its CID, or `None` if
 /// placement depends on the CID or on the content's age.
 #[must_use]
-pub fn certain<'p>(policy: &Policy, bytes: u64, places: &'p Places) -> Option<Vec<&'p Candidate>> {
+pub fn certain<'p>(
+    policy: &Policy,
+    bytes: u64,
+    places: &'p Locations,
+) -> Option<Vec<&'p Candidate>> {
     let mut covered = DomainSet::default();
     if let Some(local) = places.local_replica() {
         covered.insert(places.domain(local, policy.distinct));

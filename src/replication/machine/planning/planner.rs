@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::job::{Job, Plan};
-use super::locations::{Candidate, DomainSet, Places, Standing};
+use super::locations::{Candidate, DomainSet, Locations, Standing};
 use super::migration_stage::Stage;
 use super::placement::{Choice, Ranking, Wanted, choose, judge};
 use crate::backends::Scrub;
@@ -36,7 +36,7 @@ pub struct Content<'c> {
 #[derive(Debug, Clone, Copy)]
 pub struct Moment<'m> {
     /// Snapshot of the locations.
-    pub places: &'m Places,
+    pub places: &'m Locations,
     /// Current time.
     pub now: Timestamp,
     /// Maximum age of a verification that allows another replica to be released.
@@ -327,7 +327,7 @@ impl<'c> Content<'c> {
     /// Returns how many distinct verified remote replicas eviction requires: the target or the
     /// number that exist, whichever is lower, but at least the policy's minimum. A replica on an
     /// unplugged disk cannot be verified, so it neither allows nor prevents an eviction.
-    fn required_remote(&self, sorted: &ClassifiedCopies<'_>, places: &Places) -> usize {
+    fn required_remote(&self, sorted: &ClassifiedCopies<'_>, places: &Locations) -> usize {
         let mut attached = DomainSet::default();
         for (number, _) in sorted.kept.iter().filter(|(n, _)| !places.unplugged.contains(n)) {
             attached.insert(places.domain(*number, self.policy.distinct));

@@ -56,7 +56,7 @@ struct Busy {
     /// The content's key in all queues.
     key: Key,
     /// Number of its queued and running tasks.
-    lanes: usize,
+    queues: usize,
 }
 
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ pub struct Work {
 
 /// The in-memory window of the queue: submitted roots and the per-backend task queues.
 #[derive(Debug, Default)]
-pub struct Lanes {
+pub struct BackendQueues {
     incoming: VecDeque<Cid>,
     known: HashSet<Cid>,
     by_backend: HashMap<BackendId, BackendQueue>,
@@ -113,7 +113,7 @@ pub struct Lanes {
     scans: Scans,
 }
 
-impl Lanes {
+impl BackendQueues {
     /// Submits roots for planning, because their rows are new or should not wait for a scan.
     pub fn submit(&mut self, roots: &[Cid]) {
         for root in roots {
@@ -207,7 +207,7 @@ impl Lanes {
     /// Returns the number of queued and running tasks for the content.
     #[must_use]
     pub fn in_hand(&self, root: &Cid) -> usize {
-        self.busy.get(root).map_or(0, |busy| busy.lanes)
+        self.busy.get(root).map_or(0, |busy| busy.queues)
     }
 
     /// Returns how many rows a scan should enqueue: the free slots of the emptiest queue, with a
@@ -260,7 +260,7 @@ impl Lanes {
             let large = task.bytes > BATCH_BYTES || task.job != Job::Send;
             if large { &mut lane.large } else { &mut lane.small }.insert(key, *task);
             lane.waiting = lane.waiting.saturating_add(task.bytes);
-            self.busy.entry(task.root).or_insert(Busy { key, lanes: 0 }).lanes += 1;
+            self.busy.entry(task.root).or_insert(Busy { key, queues: 0 }).queues += 1;
         }
         self.finished(&left);
     }
@@ -463,8 +463,8 @@ impl Lanes {
         let mut again = false;
         for root in roots {
             let Some(busy) = self.busy.get_mut(root) else { continue };
-            busy.lanes -= 1;
-            if busy.lanes == 0 {
+            busy.queues -= 1;
+            if busy.queues == 0 {
                 self.busy.remove(root);
                 self.waited_for.remove(root);
                 let follows = self.follow.remove(root);

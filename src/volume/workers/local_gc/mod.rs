@@ -26,7 +26,7 @@ use parking_lot::RwLock;
 
 use self::versions::{Attempt, Selection, Selector, Space};
 use super::overdue;
-use crate::config::{ReplicationConfig, Upkeep};
+use crate::config::{ReplicationConfig, RuntimeSettings};
 use crate::content::ContentError;
 use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
 use crate::replication::machine::apart;
@@ -87,7 +87,7 @@ pub(crate) struct Collector {
     created: Timestamp,
     interval: Duration,
     bytes: u64,
-    upkeep: Arc<RwLock<Upkeep>>,
+    runtime_settings: Arc<RwLock<RuntimeSettings>>,
     sole_copies: SoleCopies,
 }
 
@@ -145,7 +145,7 @@ impl Collector {
             created: volume.identity.created,
             interval: Duration::from_secs(config.collect_interval_s.max(1)),
             bytes: config.collect_bytes.0.max(1),
-            upkeep: Arc::clone(&volume.upkeep),
+            runtime_settings: Arc::clone(&volume.runtime_settings),
             sole_copies: SoleCopies::new(&volume.replicator),
         }
     }
@@ -396,7 +396,7 @@ impl Collector {
     }
 
     fn retention(&self) -> Retention<'_> {
-        Retention::new(&self.namespace, self.replicator.machine().places())
+        Retention::new(&self.namespace, self.replicator.machine().locations())
     }
 
     /// Returns whether the local store has a content. A cache has no replica records, and nor has an
@@ -482,7 +482,8 @@ impl Collector {
     /// Drops the local replicas of the unreferenced contents, and the rows that have expired.
     fn remove_rows(&self, droppable: Option<&HashSet<Cid>>) -> Result<()> {
         let now_s = self.clock.now().seconds;
-        let oldest_s = now_s.saturating_sub(trash_retention_s(&self.upkeep.read().replication));
+        let oldest_s =
+            now_s.saturating_sub(trash_retention_s(&self.runtime_settings.read().replication));
         // Most passes find no old row, and need not read the list.
         let mut needed_rows = None;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 
 use self::mass_change::{LossWatch, Suspect};
-use crate::config::{RestorePointsConfig, Upkeep};
+use crate::config::{RestorePointsConfig, RuntimeSettings};
 use crate::metadata::{MetadataError, Namespace, PointKind, RestorePoint};
 use crate::replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
@@ -67,7 +67,7 @@ pub(crate) struct RestorePointKeeper {
     whole_points: Arc<WholePoints>,
     events: Events,
     clock: Arc<dyn Clock>,
-    upkeep: Arc<RwLock<Upkeep>>,
+    runtime_settings: Arc<RwLock<RuntimeSettings>>,
     shutdown: Shutdown,
     config: RestorePointsConfig,
     /// The creation of the volume folder, from which the first interval counts.
@@ -86,7 +86,7 @@ impl RestorePointKeeper {
             whole_points: Arc::clone(&volume.whole_points),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
-            upkeep: Arc::clone(&volume.upkeep),
+            runtime_settings: Arc::clone(&volume.runtime_settings),
             shutdown: volume.shutdown.clone(),
             config: volume.restore_points,
             began: volume.identity.created,
@@ -235,7 +235,7 @@ impl RestorePointKeeper {
         watch: &mut LossWatch,
         mountpoint: Option<&Path>,
     ) -> Result<()> {
-        let keep_s = self.upkeep.read().replication.collect_grace_s;
+        let keep_s = self.runtime_settings.read().replication.collect_grace_s;
         let points = self.namespace.points.list();
         let is_on = self.config.interval().is_some();
         let mut expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);

@@ -10,33 +10,33 @@ fn monthly_usage_survives_restart_until_month_end() {
     let middle = at(1_794_787_200);
     let next = at(1_796_083_200);
     let a: BackendId = "a".parse().unwrap();
-    let fleet = || {
-        let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let backend_table = || {
+        let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
         let mut settings = PlaceSettings::default();
         (settings.price.gb_out, settings.price.request) = (Micros(90_000), Micros(5));
-        fleet.add(a.clone(), String::new(), settings, BackendRecord::default(), middle);
-        fleet.set_ceiling(Some(Micros(200_000)));
-        fleet
+        backend_table.add(a.clone(), String::new(), settings, BackendRecord::default(), middle);
+        backend_table.set_ceiling(Some(Micros(200_000)));
+        backend_table
     };
-    let mut first = fleet();
+    let mut first = backend_table();
     first.spend(&[(a.clone(), (1000, 2_000_000_000))], middle);
     assert_eq!((first.costs().0, first.used_up()), (Micros(185_000), Micros(185_000)));
     assert_eq!(first.forecast(middle), Micros(370_000));
-    assert!(!first.places().thrifty);
+    assert!(!first.locations().thrifty);
     // A later session resumes the count and exceeds the ceiling.
-    let mut second = fleet();
+    let mut second = backend_table();
     second.resume_spent(&first.spent(), middle);
-    assert!(!second.places().thrifty);
+    assert!(!second.locations().thrifty);
     second.spend(&[(a.clone(), (3001, 0))], middle);
     assert_eq!(second.costs().0, Micros(200_005));
-    assert!(second.places().thrifty);
+    assert!(second.locations().thrifty);
     // A new month starts at zero, both within a session and after a restart.
-    let mut third = fleet();
+    let mut third = backend_table();
     third.resume_spent(&second.spent(), next);
     second.spend(&[], next);
-    for fleet in [&second, &third] {
-        assert_eq!((fleet.costs().0, fleet.forecast(next)), (Micros(0), Micros(0)));
-        assert!(!fleet.places().thrifty);
+    for backend_table in [&second, &third] {
+        assert_eq!((backend_table.costs().0, backend_table.forecast(next)), (Micros(0), Micros(0)));
+        assert!(!backend_table.locations().thrifty);
     }
 }
 
@@ -51,20 +51,20 @@ fn backend_offline_at_start_keeps_its_domain() {
     let now = Timestamp::default();
     let a: BackendId = "a".parse().unwrap();
     let b: BackendId = "b".parse().unwrap();
-    let fleet = |records: BTreeMap<BackendId, BackendRecord>| {
-        let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let backend_table = |records: BTreeMap<BackendId, BackendRecord>| {
+        let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
         for id in [&a, &b] {
             let record = records.get(id).cloned().unwrap_or_default();
-            fleet.add(id.clone(), String::new(), PlaceSettings::default(), record, now);
+            backend_table.add(id.clone(), String::new(), PlaceSettings::default(), record, now);
         }
-        fleet
+        backend_table
     };
-    let mut first = fleet(BTreeMap::new());
+    let mut first = backend_table(BTreeMap::new());
     assert_ne!(first.domain_of(&a), first.domain_of(&b), "unknown domains are distinct");
     first.opened(&a, facts("disk"), now);
     first.opened(&b, facts("disk"), now);
     let kept: BTreeMap<BackendId, BackendRecord> = first.take_unsaved().into_iter().collect();
-    let mut second = fleet(kept);
+    let mut second = backend_table(kept);
     second.opened(&b, facts("disk"), now);
     assert_eq!(second.domain_of(&a), Some("disk"));
     assert!(
@@ -80,7 +80,7 @@ fn backend_offline_at_start_keeps_its_domain() {
 fn locations_track_the_backend_table() {
     let mut random = fastrand::Rng::with_seed(7);
     let ids: Vec<BackendId> = (0..4).map(|n| format!("b{n}").parse().unwrap()).collect();
-    let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
+    let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
     let mut seconds = 1000;
     for step in 0..4000 {
         let id = &ids[random.usize(..ids.len())];
@@ -95,85 +95,92 @@ fn locations_track_the_backend_table() {
         match random.u8(0..15) {
             0 => {
                 let settings = PlaceSettings::default();
-                fleet.add(id.clone(), String::new(), settings, BackendRecord::default(), now);
+                backend_table.add(
+                    id.clone(),
+                    String::new(),
+                    settings,
+                    BackendRecord::default(),
+                    now,
+                );
             }
-            1 => drop(fleet.remove(id)),
-            2 => drop(fleet.opened(id, facts(), now)),
-            3 => fleet.set_facts(id, facts()),
-            4 => drop(fleet.reached(id, now)),
+            1 => drop(backend_table.remove(id)),
+            2 => drop(backend_table.opened(id, facts(), now)),
+            3 => backend_table.set_facts(id, facts()),
+            4 => drop(backend_table.reached(id, now)),
             5 => {
                 let took = Duration::from_millis(random.u64(..100));
-                if let Some(health) = fleet.health_mut(id) {
+                if let Some(health) = backend_table.health_mut(id) {
                     health.answered(1 << 20, took, now);
                 }
             }
             6 | 7 => {
                 let kinds = [ErrorKind::Unavailable, ErrorKind::Full, ErrorKind::ReadOnly];
                 let kind = kinds[random.usize(..kinds.len())];
-                fleet.failed(id, &BackendError::new(kind, "a fault"), now);
+                backend_table.failed(id, &BackendError::new(kind, "a fault"), now);
             }
-            8 => drop(fleet.tick(now)),
-            9 => drop(fleet.set_draining(id, random.bool())),
-            10 => drop(fleet.set_paused(random.bool().then_some(id), random.bool())),
-            11 => drop(fleet.set_read_only(id, random.bool(), now)),
-            12 => drop(fleet.recovered(id, facts(), now)),
+            8 => drop(backend_table.tick(now)),
+            9 => drop(backend_table.set_draining(id, random.bool())),
+            10 => drop(backend_table.set_paused(random.bool().then_some(id), random.bool())),
+            11 => drop(backend_table.set_read_only(id, random.bool(), now)),
+            12 => drop(backend_table.recovered(id, facts(), now)),
             13 => {
                 let free = random.u64(..1 << 30);
-                fleet.set_usage(id, Usage { available_bytes: Some(free), ..Usage::default() });
-                fleet.set_ceiling(random.bool().then_some(Micros(random.u64(..100))));
+                backend_table
+                    .set_usage(id, Usage { available_bytes: Some(free), ..Usage::default() });
+                backend_table.set_ceiling(random.bool().then_some(Micros(random.u64(..100))));
             }
             _ => {
                 let held = (random.u64(..9), random.u64(..1 << 30));
-                fleet.set_held(&BTreeMap::from([(id.clone(), held)]));
+                backend_table.set_held(&BTreeMap::from([(id.clone(), held)]));
             }
         }
-        let places = fleet.places();
-        let seen = fleet.seen();
+        let places = backend_table.locations();
+        let seen = backend_table.seen();
         assert_eq!((&places.all, places.thrifty), (&seen.all, seen.thrifty), "step {step}");
     }
 }
 
 #[test]
 fn used_space_is_last_report_plus_uploads() {
-    let mut fleet = Fleet::new("here".into(), Duration::from_mins(1));
+    let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(1));
     let id: BackendId = "a".parse().unwrap();
     let mut settings = PlaceSettings { stop_bytes: Some(1000), ..PlaceSettings::default() };
     settings.price.gb_month = Micros(2_000_000_000);
     let record = BackendRecord::default();
-    fleet.add(id.clone(), String::new(), settings, record, Timestamp::default());
+    backend_table.add(id.clone(), String::new(), settings, record, Timestamp::default());
     let held = |bytes| BTreeMap::from([(id.clone(), (1, bytes))]);
-    let state = |fleet: &Fleet| {
-        let member = fleet.get(&id).unwrap();
+    let state = |backend_table: &BackendTable| {
+        let member = backend_table.get(&id).unwrap();
         (member.used(), member.stopped())
     };
-    fleet.set_held(&held(400));
-    assert_eq!(state(&fleet), (400, false), "uploads count as used space");
+    backend_table.set_held(&held(400));
+    assert_eq!(state(&backend_table), (400, false), "uploads count as used space");
     let usage = |used| Usage { used_bytes: Some(used), ..Usage::default() };
-    fleet.set_usage(&id, usage(700));
-    assert_eq!(state(&fleet), (700, false));
-    fleet.set_held(&held(700));
-    assert_eq!(state(&fleet), (1000, true), "full before the backend reports it");
-    let epoch = fleet.epoch();
-    fleet.set_usage(&id, usage(500));
-    assert_eq!(state(&fleet), (500, false));
-    assert_eq!(fleet.epoch(), epoch + 1, "freed space triggers replanning");
-    fleet.set_ceiling(Some(Micros(1399)));
-    assert_eq!(fleet.costs(), (Micros(1400), Some(Micros(1399))));
-    assert!(fleet.places().thrifty);
+    backend_table.set_usage(&id, usage(700));
+    assert_eq!(state(&backend_table), (700, false));
+    backend_table.set_held(&held(700));
+    assert_eq!(state(&backend_table), (1000, true), "full before the backend reports it");
+    let epoch = backend_table.epoch();
+    backend_table.set_usage(&id, usage(500));
+    assert_eq!(state(&backend_table), (500, false));
+    assert_eq!(backend_table.epoch(), epoch + 1, "freed space triggers replanning");
+    backend_table.set_ceiling(Some(Micros(1399)));
+    assert_eq!(backend_table.costs(), (Micros(1400), Some(Micros(1399))));
+    assert!(backend_table.locations().thrifty);
 }
 
 #[test]
 fn clock_rollback_invalidates_earlier_verifications() {
     let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
     let a: BackendId = "a".parse().unwrap();
-    let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
-    fleet.set_newest_proofs([(a.clone(), at(9000))].into());
+    let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
+    backend_table.set_newest_proofs([(a.clone(), at(9000))].into());
     let record =
         BackendRecord { away_since: Some(at(10)), given_up: true, ..BackendRecord::default() };
-    fleet.add(a.clone(), String::new(), PlaceSettings::default(), record, at(5000));
+    backend_table.add(a.clone(), String::new(), PlaceSettings::default(), record, at(5000));
     let facts =
         Facts { kind: "dir".into(), domain: "disk".into(), durable: true, read_only: false };
-    fleet.opened(&a, facts, at(5000));
-    let places = fleet.places();
+    backend_table.opened(&a, facts, at(5000));
+    let places = backend_table.locations();
     assert!(places.get(&a).is_some_and(|place| !place.given_up && place.trusted_since > at(9000)));
 }

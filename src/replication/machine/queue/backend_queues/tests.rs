@@ -15,8 +15,8 @@ fn task(n: usize, bytes: u64) -> Task {
     Task { root: cid::of_raw(&n.to_le_bytes()), bytes, job: Job::Send }
 }
 
-fn take(lanes: &mut Lanes, id: &BackendId, worker: usize) -> Vec<Task> {
-    match lanes.take(id, worker, NOW) {
+fn take(queues: &mut BackendQueues, id: &BackendId, worker: usize) -> Vec<Task> {
+    match queues.take(id, worker, NOW) {
         Taken::Tasks(tasks) => tasks,
         Taken::Later(_) | Taken::Empty => Vec::new(),
     }
@@ -24,202 +24,202 @@ fn take(lanes: &mut Lanes, id: &BackendId, worker: usize) -> Vec<Task> {
 
 #[test]
 fn queue_orders_by_verified_copies_then_age() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
     // A complete content is last. An older one is first, even if it was enqueued later.
     let risks = [(1, 2, false, 5), (2, 1, true, 1), (3, 1, false, 7), (4, 1, false, 6)];
     for (n, verified, complete, since) in risks {
-        lanes.assign(Risk::new(verified, complete, since), &[(id.clone(), task(n, 10))]);
+        queues.assign(Risk::new(verified, complete, since), &[(id.clone(), task(n, 10))]);
     }
-    lanes.assign(Risk::new(3, false, 0), &[(id.clone(), task(5, 10))]);
+    queues.assign(Risk::new(3, false, 0), &[(id.clone(), task(5, 10))]);
     // One content has lost replicas since it was enqueued.
-    lanes.reorder(&task(5, 0).root, Risk::new(0, false, 9));
-    lanes.reorder(&task(6, 0).root, Risk::new(0, false, 9));
-    let order: Vec<Cid> = take(&mut lanes, &id, 0).iter().map(|t| t.root).collect();
+    queues.reorder(&task(5, 0).root, Risk::new(0, false, 9));
+    queues.reorder(&task(6, 0).root, Risk::new(0, false, 9));
+    let order: Vec<Cid> = take(&mut queues, &id, 0).iter().map(|t| t.root).collect();
     assert_eq!(order, [5, 4, 3, 1, 2].map(|n| task(n, 0).root));
-    assert!(!lanes.done(&id, &order) && lanes.busy.is_empty());
+    assert!(!queues.done(&id, &order) && queues.busy.is_empty());
 }
 
 #[test]
 fn full_queue_defers_least_urgent_to_scan() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
     for n in 0..MAX_QUEUE_LEN {
         let since = i64::try_from(n).unwrap();
-        lanes.assign(Risk::new(2, false, since), &[(id.clone(), task(n, 3))]);
+        queues.assign(Risk::new(2, false, since), &[(id.clone(), task(n, 3))]);
     }
-    lanes.assign(Risk::new(3, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN, 3))]);
-    assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN, 0).root), "more urgent work fills the queue");
-    lanes.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
-    assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root), "the least urgent task is dropped");
-    assert_eq!(lanes.lane(&id).0, MAX_QUEUE_LEN);
-    assert_eq!(lanes.lane(&id).1, 3 * MAX_QUEUE_LEN as u64);
-    assert_eq!(take(&mut lanes, &id, 0)[0].root, task(MAX_QUEUE_LEN + 1, 0).root);
-    assert!(lanes.room() > 0, "a scan can still add more urgent tasks");
+    queues.assign(Risk::new(3, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN, 3))]);
+    assert!(!queues.is_busy(&task(MAX_QUEUE_LEN, 0).root), "more urgent work fills the queue");
+    queues.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
+    assert!(!queues.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root), "the least urgent task is dropped");
+    assert_eq!(queues.lane(&id).0, MAX_QUEUE_LEN);
+    assert_eq!(queues.lane(&id).1, 3 * MAX_QUEUE_LEN as u64);
+    assert_eq!(take(&mut queues, &id, 0)[0].root, task(MAX_QUEUE_LEN + 1, 0).root);
+    assert!(queues.room() > 0, "a scan can still add more urgent tasks");
 }
 
 #[test]
 fn full_queue_blocks_no_other_and_requests_scan() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let [slow, fast] = ["slow", "fast"].map(|id| id.parse::<BackendId>().unwrap());
     for n in 0..MAX_QUEUE_LEN + 10 {
-        lanes.assign(risk(1), &[(slow.clone(), task(n, 1)), (fast.clone(), task(n, 1))]);
-        let done: Vec<Cid> = take(&mut lanes, &fast, 0).iter().map(|t| t.root).collect();
+        queues.assign(risk(1), &[(slow.clone(), task(n, 1)), (fast.clone(), task(n, 1))]);
+        let done: Vec<Cid> = take(&mut queues, &fast, 0).iter().map(|t| t.root).collect();
         assert_eq!(done.len(), 1);
-        lanes.finished(&done);
+        queues.finished(&done);
     }
-    assert_eq!(lanes.scans().begin(NOW), None);
+    assert_eq!(queues.scans().begin(NOW), None);
     let mut taken = 0;
     loop {
-        let done: Vec<Cid> = take(&mut lanes, &slow, 1).iter().map(|t| t.root).collect();
+        let done: Vec<Cid> = take(&mut queues, &slow, 1).iter().map(|t| t.root).collect();
         if done.is_empty() {
             break;
         }
         taken += done.len();
-        lanes.finished(&done);
+        queues.finished(&done);
     }
     assert_eq!(taken, MAX_QUEUE_LEN);
-    assert_eq!(lanes.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
+    assert_eq!(queues.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
 }
 
 #[test]
 fn submitted_roots_overflow_to_a_scan() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let roots: Vec<Cid> = (0..=MAX_INCOMING).map(|n| task(n, 0).root).collect();
-    lanes.submit(&roots);
-    lanes.submit(&roots[..5]);
-    assert_eq!(lanes.take_incoming(usize::MAX).len(), MAX_INCOMING);
-    assert_eq!(lanes.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
+    queues.submit(&roots);
+    queues.submit(&roots[..5]);
+    assert_eq!(queues.take_incoming(usize::MAX).len(), MAX_INCOMING);
+    assert_eq!(queues.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
 }
 
 #[test]
 fn content_submitted_while_busy_is_replanned() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
-    lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
-    let root = take(&mut lanes, &id, 0)[0].root;
-    lanes.submit(&[root]);
-    assert!(lanes.take_incoming(9).is_empty());
-    assert!(lanes.finished(&[root]));
-    assert_eq!(lanes.take_incoming(9), [root]);
-    lanes.planned();
-    assert!(lanes.is_idle());
+    queues.assign(risk(1), &[(id.clone(), task(1, 1))]);
+    let root = take(&mut queues, &id, 0)[0].root;
+    queues.submit(&[root]);
+    assert!(queues.take_incoming(9).is_empty());
+    assert!(queues.finished(&[root]));
+    assert_eq!(queues.take_incoming(9), [root]);
+    queues.planned();
+    assert!(queues.is_idle());
 }
 
 #[test]
 fn held_queue_accepts_no_tasks() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
-    lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
-    lanes.pause(&id, true);
-    lanes.empty(&id);
+    queues.assign(risk(1), &[(id.clone(), task(1, 1))]);
+    queues.pause(&id, true);
+    queues.empty(&id);
     // A task planned before the pause arrives late.
-    lanes.assign(risk(1), &[(id.clone(), task(2, 1))]);
-    assert!(lanes.is_empty() && lanes.busy.is_empty());
-    lanes.pause(&id, false);
-    lanes.assign(risk(1), &[(id.clone(), task(2, 1))]);
-    assert_eq!(take(&mut lanes, &id, 0).len(), 1);
+    queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
+    assert!(queues.is_empty() && queues.busy.is_empty());
+    queues.pause(&id, false);
+    queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
+    assert_eq!(take(&mut queues, &id, 0).len(), 1);
 }
 
 #[test]
 fn tasks_of_removed_backend_are_replanned() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let here = BackendId::local();
     let gone = "gone".parse::<BackendId>().unwrap();
     let settings = PlaceSettings { bandwidth: Some(1), ..PlaceSettings::default() };
-    lanes.limit(&gone, &settings, NOW);
-    lanes.assign(risk(1), &[(gone.clone(), task(1, 1)), (here.clone(), task(1, 1))]);
-    lanes.assign(risk(1), &[(gone.clone(), task(2, 1))]);
-    let in_hand = take(&mut lanes, &gone, 0);
-    lanes.assign(risk(1), &[(gone.clone(), task(3, 1))]);
-    lanes.forget_all_but(|id| *id == here);
+    queues.limit(&gone, &settings, NOW);
+    queues.assign(risk(1), &[(gone.clone(), task(1, 1)), (here.clone(), task(1, 1))]);
+    queues.assign(risk(1), &[(gone.clone(), task(2, 1))]);
+    let in_hand = take(&mut queues, &gone, 0);
+    queues.assign(risk(1), &[(gone.clone(), task(3, 1))]);
+    queues.forget_all_but(|id| *id == here);
     // Contents that are running or in another queue are left to that worker or queue.
-    assert_eq!(lanes.take_incoming(9), [task(3, 1).root]);
+    assert_eq!(queues.take_incoming(9), [task(3, 1).root]);
     let roots: Vec<Cid> = in_hand.iter().map(|task| task.root).collect();
-    lanes.done(&gone, &roots);
-    let others = take(&mut lanes, &here, 0);
+    queues.done(&gone, &roots);
+    let others = take(&mut queues, &here, 0);
     assert_eq!(others, [task(1, 1)]);
-    lanes.done(&here, &[others[0].root]);
-    lanes.planned();
-    assert!(lanes.busy.is_empty());
+    queues.done(&here, &[others[0].root]);
+    queues.planned();
+    assert!(queues.busy.is_empty());
     // A backend added again under the same name gets its limits again.
-    lanes.limit(&gone, &settings, NOW);
-    lanes.assign(risk(1), &[(gone.clone(), task(4, 5))]);
-    assert_eq!(take(&mut lanes, &gone, 0).len(), 1);
-    lanes.assign(risk(1), &[(gone.clone(), task(5, 1))]);
-    assert!(matches!(lanes.take(&gone, 0, NOW), Taken::Later(_)));
-    lanes.limit(&gone, &settings, NOW);
+    queues.limit(&gone, &settings, NOW);
+    queues.assign(risk(1), &[(gone.clone(), task(4, 5))]);
+    assert_eq!(take(&mut queues, &gone, 0).len(), 1);
+    queues.assign(risk(1), &[(gone.clone(), task(5, 1))]);
+    assert!(matches!(queues.take(&gone, 0, NOW), Taken::Later(_)));
+    queues.limit(&gone, &settings, NOW);
     assert!(
-        matches!(lanes.take(&gone, 0, NOW), Taken::Later(_)),
+        matches!(queues.take(&gone, 0, NOW), Taken::Later(_)),
         "the spent rate budget is retained"
     );
 }
 
 #[test]
 fn eta_is_backlog_over_throughput() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
     let large = |n: i64| task(usize::try_from(n).unwrap(), BATCH_BYTES + 1);
     let roots: Vec<Cid> = (1..=3).map(|n| large(n).root).collect();
     for n in 1..=3 {
-        lanes.assign(Risk::new(2, false, n), &[(id.clone(), large(n))]);
+        queues.assign(Risk::new(2, false, n), &[(id.clone(), large(n))]);
     }
-    let etas = |lanes: &Lanes| {
-        let work = lanes.work(&roots);
+    let etas = |queues: &BackendQueues| {
+        let work = queues.work(&roots);
         let of = |root: &Cid| work.get(root).and_then(|work| work.first()).cloned();
         roots.iter().map(of).collect::<Vec<Option<Work>>>()
     };
     assert!(
-        etas(&lanes).iter().flatten().all(|work| work.eta.is_none()),
+        etas(&queues).iter().flatten().all(|work| work.eta.is_none()),
         "no ETA without a measurement"
     );
-    lanes.moved(&id, BATCH_BYTES + 1, Duration::from_secs(2));
-    assert_eq!(take(&mut lanes, &id, 1)[0].root, roots[0]);
+    queues.moved(&id, BATCH_BYTES + 1, Duration::from_secs(2));
+    assert_eq!(take(&mut queues, &id, 1)[0].root, roots[0]);
     let seconds = |work: &Option<Work>| work.as_ref()?.eta.map(|eta| eta.as_secs());
-    let found = etas(&lanes);
+    let found = etas(&queues);
     assert_eq!(found.iter().map(seconds).collect::<Vec<_>>(), [2, 4, 6].map(Some));
     let in_hand = |work: &Option<Work>| work.as_ref().is_some_and(|work| work.in_hand);
     assert_eq!(found.iter().map(in_hand).collect::<Vec<_>>(), [true, false, false]);
     // Two workers double the throughput.
-    take(&mut lanes, &id, 2);
-    assert_eq!(seconds(&etas(&lanes)[2]), Some(3));
-    lanes.done(&id, &roots[..1]);
-    assert_eq!(etas(&lanes)[0], None);
-    lanes.withdraw(&roots[2]);
-    assert_eq!(etas(&lanes)[2], None);
-    assert_eq!(lanes.lane(&id).1, 0, "no bytes are queued");
-    lanes.done(&id, &roots[1..2]);
-    assert!(lanes.busy.is_empty());
+    take(&mut queues, &id, 2);
+    assert_eq!(seconds(&etas(&queues)[2]), Some(3));
+    queues.done(&id, &roots[..1]);
+    assert_eq!(etas(&queues)[0], None);
+    queues.withdraw(&roots[2]);
+    assert_eq!(etas(&queues)[2], None);
+    assert_eq!(queues.lane(&id).1, 0, "no bytes are queued");
+    queues.done(&id, &roots[1..2]);
+    assert!(queues.busy.is_empty());
 }
 
 #[test]
 fn large_contents_leave_a_worker_to_small_ones() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
-    lanes.assign(risk(1), &[(id.clone(), task(1, BATCH_BYTES + 1))]);
-    lanes.assign(risk(1), &[(id.clone(), task(2, 1))]);
-    assert_eq!(take(&mut lanes, &id, 0), [task(2, 1)]);
-    assert_eq!(take(&mut lanes, &id, 0), []);
-    assert_eq!(take(&mut lanes, &id, 1), [task(1, BATCH_BYTES + 1)]);
+    queues.assign(risk(1), &[(id.clone(), task(1, BATCH_BYTES + 1))]);
+    queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
+    assert_eq!(take(&mut queues, &id, 0), [task(2, 1)]);
+    assert_eq!(take(&mut queues, &id, 0), []);
+    assert_eq!(take(&mut queues, &id, 1), [task(1, BATCH_BYTES + 1)]);
 }
 
 #[test]
 fn queue_honors_rate_limit_and_pause() {
-    let mut lanes = Lanes::default();
+    let mut queues = BackendQueues::default();
     let id = BackendId::local();
     let settings = PlaceSettings { bandwidth: Some(1000), ..PlaceSettings::default() };
-    lanes.limit(&id, &settings, NOW);
-    lanes.assign(risk(1), &[(id.clone(), task(1, 3000))]);
-    lanes.assign(risk(1), &[(id.clone(), task(2, 3 << 20))]);
-    lanes.pause(&id, true);
-    assert_eq!(lanes.take(&id, 0, NOW), Taken::Empty);
-    lanes.pause(&id, false);
-    assert_eq!(take(&mut lanes, &id, 0).len(), 2, "one batch may overdraw");
-    lanes.assign(risk(1), &[(id.clone(), task(3, 1))]);
-    let Taken::Later(until) = lanes.take(&id, 0, NOW) else {
+    queues.limit(&id, &settings, NOW);
+    queues.assign(risk(1), &[(id.clone(), task(1, 3000))]);
+    queues.assign(risk(1), &[(id.clone(), task(2, 3 << 20))]);
+    queues.pause(&id, true);
+    assert_eq!(queues.take(&id, 0, NOW), Taken::Empty);
+    queues.pause(&id, false);
+    assert_eq!(take(&mut queues, &id, 0).len(), 2, "one batch may overdraw");
+    queues.assign(risk(1), &[(id.clone(), task(3, 1))]);
+    let Taken::Later(until) = queues.take(&id, 0, NOW) else {
         panic!("the rate limit should apply")
     };
     let wanted = plus(NOW, Duration::from_secs(3000 / 1000 + (3 << 20) / 1000));
     assert!(since(wanted, until) < Duration::from_secs(2), "{until:?}");
-    assert_eq!(lanes.take(&id, 0, until), Taken::Tasks(vec![task(3, 1)]));
+    assert_eq!(queues.take(&id, 0, until), Taken::Tasks(vec![task(3, 1)]));
 }

@@ -11,9 +11,9 @@ use crate::replication::error::ReplicationError;
 use crate::types::BackendId;
 
 #[derive(Default)]
-pub(crate) struct UpkeepFailures(Mutex<BTreeMap<(BackendId, Topic), (u32, String)>>);
+pub(crate) struct MaintenanceFailures(Mutex<BTreeMap<(BackendId, Topic), (u32, String)>>);
 
-impl UpkeepFailures {
+impl MaintenanceFailures {
     /// Records the result of a GC pass or a trim. Only the backend's own errors count.
     pub fn note<T>(&self, id: &BackendId, topic: Topic, result: &Result<T, ReplicationError>) {
         let mut all = self.0.lock();
