@@ -53,16 +53,16 @@ pub(crate) fn execute(
         ListFiles::NAME => {
             let request: ListFiles = message.decode()?;
             let (names, what) = split_path(&request.path)?;
-            let top = find_as(volume, &who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
+            let top = find_as(volume, &who, Ino::ROOT, &names, Principal::SEARCH, &what)?;
             let record = volume.namespace.inode(top).map_err(failed)?;
             if record.kind == FileKind::Directory
-                && !who.may(&volume.namespace.tree, (top, &record), LIST).map_err(failed)?
+                && !who.may(&volume.namespace.tree, top, &record, LIST).map_err(failed)?
             {
                 return Err(denied(&what));
             }
             let mut page: FileListing = decode(run()?)?;
             for entry in std::mem::take(&mut page.entries) {
-                page.entries.extend(filter_entry(volume, &who, (top, names.len()), entry)?);
+                page.entries.extend(filter_entry(volume, &who, top, names.len(), entry)?);
             }
             return encode(&page);
         }
@@ -74,7 +74,7 @@ pub(crate) fn execute(
 /// Requires read access to the whole subtree, because a path's CID depends on everything below it.
 fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<()> {
     let (names, what) = split_path(path)?;
-    let ino = find_as(volume, who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
+    let ino = find_as(volume, who, Ino::ROOT, &names, Principal::SEARCH, &what)?;
     if who.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
         return Ok(());
     }
@@ -86,13 +86,14 @@ fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<()> {
 fn filter_entry(
     volume: &Volume,
     who: &Principal,
-    (top, depth): (Ino, usize),
+    top: Ino,
+    depth: usize,
     mut entry: ListedEntry,
 ) -> Result<Option<ListedEntry>> {
     let path: Vec<u8> = percent_decode_str(&entry.href).collect();
     let (names, what) = split_path(&path)?;
     let below = names.get(depth..).unwrap_or_default();
-    let ino = match find_as(volume, who, (top, below), LIST, &what) {
+    let ino = match find_as(volume, who, top, below, LIST, &what) {
         Err(error) if matches!(error.code, ErrorCode::Denied | ErrorCode::NotFound) => {
             return Ok(None);
         }

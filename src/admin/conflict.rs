@@ -151,7 +151,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     let checkpoints = dir.join("checkpoints");
     copy_checkpoint(conflict, &checkpoints)?;
     let namespace = new_namespace(&dir)?;
-    let loaded = load_head(&conflict.head, (&namespace, &checkpoints), false).map_err(failed)?;
+    let loaded = load_head(&conflict.head, &namespace, &checkpoints, false).map_err(failed)?;
     // This side's URLs come first, because they have this machine's paths and credentials.
     let mut specs = volume.registry.specs();
     for spec in &loaded.recovered.backends {
@@ -163,7 +163,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     if let Some(keyring) = KeyStore::of_volume(&volume.dir).load().map_err(failed)? {
         keys.import(&keyring, Evidence::default()).map_err(failed)?;
     }
-    let backends = open_readers(&specs, (&dir, &keys));
+    let backends = open_readers(&specs, &dir, &keys);
     let survey = Survey::run(volume.identity.id, &backends, &volume.bridge, SURVEY_DEADLINE);
     let (recovered, _) =
         loaded.without_further_patches().check(&namespace, &survey).map_err(failed)?;
@@ -184,7 +184,7 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;
     copy_checkpoint(&conflict, scratch.path())?;
     let theirs = new_namespace(scratch.path())?;
-    load_head(&conflict.head, (&theirs, scratch.path()), true).map_err(failed)?;
+    load_head(&conflict.head, &theirs, scratch.path(), true).map_err(failed)?;
     let (names, display_path) = split_path(&request.path)?;
     let mut walk = Walk {
         mine: &volume.namespace,

@@ -256,7 +256,7 @@ impl Operation for RestoreSnapshot {
         let view = volume.namespace.views.now().map_err(failed)?;
         let sources = VolumeSources::probing(volume);
         let inode = view.inode(source).map_err(failed)?;
-        require_readable(volume, sources.clone(), (source, &inode), &names)?;
+        require_readable(volume, sources.clone(), source, &inode, &names)?;
 
         let mut restoration = Restoration::limited_to(sources);
         let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -270,7 +270,7 @@ impl Operation for RestoreSnapshot {
 
         let TreeCounts { files, directories, bytes } = counts;
         let mut done = RestoredPath { path, files, directories, bytes, ..RestoredPath::default() };
-        report_lost_files(&view, (source, &names), &restoration, &mut done)?;
+        report_lost_files(&view, source, &names, &restoration, &mut done)?;
         require_all_files(done)
     }
 }

@@ -67,10 +67,13 @@ impl ChangeRequest {
         self,
         provider: &Arc<Provider>,
         role: Role,
-        change: (&str, impl IntoMessage),
+        what: &str,
+        request: impl IntoMessage,
     ) -> Result<Response, Problem> {
-        self.submit_with(provider, role, change, |result| Ok(Succeeded { success: true, result }))
-            .await
+        self.submit_with(provider, role, what, request, |result| {
+            Ok(Succeeded { success: true, result })
+        })
+        .await
     }
 
     /// Runs `request` if the caller has `role`. Responds with 200 and the result, or with 202 and
@@ -79,9 +82,10 @@ impl ChangeRequest {
         self,
         provider: &Arc<Provider>,
         role: Role,
-        (what, request): (&str, impl IntoMessage),
+        what: &str,
+        request: impl IntoMessage,
     ) -> Result<Response, Problem> {
-        self.submit_with(provider, role, (what, request), Ok::<Value, _>).await
+        self.submit_with(provider, role, what, request, Ok::<Value, _>).await
     }
 
     /// Like [`ChangeRequest::submit`], but a 200 response has what `respond` makes of the result.
@@ -89,13 +93,14 @@ impl ChangeRequest {
         self,
         provider: &Arc<Provider>,
         role: Role,
-        (what, request): (&str, impl IntoMessage),
+        what: &str,
+        request: impl IntoMessage,
         respond: impl FnOnce(R) -> Result<T, Problem> + Send,
     ) -> Result<Response, Problem> {
         self.caller.need(role)?;
         let fingerprint = self.fingerprint.as_deref();
         let key = self.key.as_deref().map(|key| IdempotencyKey { key, fingerprint });
-        match provider.change(&self.caller, (what, request), key).await? {
+        match provider.change(&self.caller, what, request, key).await? {
             Changed::Done(value) => Ok(Json(respond(decode(value)?)?).into_response()),
             Changed::Runs(job) => {
                 let at = format!("/api/jobs/{}", job.id);

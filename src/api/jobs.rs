@@ -164,7 +164,8 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        (what, message): (&str, Message),
+        what: &str,
+        message: Message,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<(String, watch::Receiver<JobResult>), Problem> {
         let fingerprint = key.and_then(|key| key.fingerprint);
@@ -244,9 +245,10 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: (&str, Message),
+        what: &str,
+        message: Message,
     ) -> Result<Job, Problem> {
-        let (id, mut ended) = self.begin(handler, caller, what, None)?;
+        let (id, mut ended) = self.begin(handler, caller, what, message, None)?;
         // The job's state reports the outcome whether or not the wait times out.
         drop(tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await);
         self.get(&id)
@@ -261,10 +263,11 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: (&str, Message),
+        what: &str,
+        message: Message,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
-        let (id, mut ended) = self.begin(handler, caller, what, key)?;
+        let (id, mut ended) = self.begin(handler, caller, what, message, key)?;
         let soon = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
         match soon.map(|ended| ended.map(|ended| ended.clone())) {
             Ok(Ok(Some(result))) => Ok(Changed::Done(result?)),
@@ -322,7 +325,8 @@ mod tests {
             .change(
                 &counts,
                 &caller(name),
-                ("test", command.into_message().unwrap()),
+                "test",
+                command.into_message().unwrap(),
                 key.map(|key| IdempotencyKey { key, fingerprint: None }),
             )
             .await
@@ -346,12 +350,7 @@ mod tests {
         let handler = Arc::clone(&counts) as Arc<dyn Handler>;
         let jobs = Jobs::default();
         let (id, mut ended) = jobs
-            .begin(
-                &handler,
-                &caller("ann"),
-                ("fetch", Command::Fetch.into_message().unwrap()),
-                None,
-            )
+            .begin(&handler, &caller("ann"), "fetch", Command::Fetch.into_message().unwrap(), None)
             .unwrap();
         while jobs.get(&id).unwrap().progress.is_none() {
             tokio::task::yield_now().await;
@@ -362,7 +361,8 @@ mod tests {
             jobs.begin(
                 &handler,
                 &caller("ann"),
-                ("fetch", Command::Fetch.into_message().unwrap()),
+                "fetch",
+                Command::Fetch.into_message().unwrap(),
                 None,
             )
             .unwrap();
@@ -370,7 +370,8 @@ mod tests {
         let one_more = jobs.begin(
             &handler,
             &caller("ann"),
-            ("fetch", Command::Fetch.into_message().unwrap()),
+            "fetch",
+            Command::Fetch.into_message().unwrap(),
             None,
         );
         assert_eq!(one_more.err().unwrap().code, ProblemCode::TooMany);

@@ -231,23 +231,25 @@ impl Provider {
     pub(super) async fn change(
         &self,
         caller: &Caller,
-        (what, request): (&str, impl IntoMessage),
+        what: &str,
+        request: impl IntoMessage,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
         let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
-        self.jobs.change(&self.handler, caller, (what, message), key).await
+        self.jobs.change(&self.handler, caller, what, message, key).await
     }
 
     /// Checks that the caller may make this change, then calls [`Jobs::run_job`].
     pub(super) async fn run_job(
         &self,
         caller: &Caller,
-        (what, request): (&str, impl IntoMessage),
+        what: &str,
+        request: impl IntoMessage,
     ) -> Result<Job, Problem> {
         let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
-        self.jobs.run_job(&self.handler, caller, (what, message)).await
+        self.jobs.run_job(&self.handler, caller, what, message).await
     }
 
     /// Records a change, its caller and its outcome in the audit log.

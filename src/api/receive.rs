@@ -84,7 +84,8 @@ fn name_of(field: &Field<'_>) -> Option<Vec<u8>> {
 /// first rejected file, along with the names of the files already added.
 pub(super) async fn form(
     provider: &Provider,
-    (directory, access): (&[u8], &Access),
+    directory: &[u8],
+    access: &Access,
     expected: &Expected,
     headers: &HeaderMap,
     body: Body,

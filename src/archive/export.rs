@@ -113,7 +113,7 @@ pub fn export_telling(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<ExportReport, ArchiveError> {
     let roots: Vec<WideCid> = roots.iter().map(|root| (*root).into()).collect();
-    export_measured(out, version, &roots, (load, soon), &mut |written| {
+    export_measured(out, version, &roots, load, soon, &mut |written| {
         progress(written.blocks, written.total_blocks);
     })
 }
@@ -134,7 +134,8 @@ pub(crate) fn export_measured(
     out: &mut dyn Write,
     version: u8,
     roots: &[WideCid],
-    (load, soon): (&mut Load<'_>, &mut Soon<'_>),
+    load: &mut Load<'_>,
+    soon: &mut Soon<'_>,
     progress: &mut dyn FnMut(ExportProgress),
 ) -> Result<ExportReport, ArchiveError> {
     let indexed = match version {

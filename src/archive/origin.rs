@@ -17,7 +17,7 @@ use crate::content::{Link, Node, Sink, inline_block, ipld, parse_node};
 use crate::metadata::{EntriesDigest, Origin};
 use crate::types::{Cid, Name};
 
-fn content((link, blocks): (Link, u64)) -> ImportContent {
+fn content(link: Link, blocks: u64) -> ImportContent {
     ImportContent { link, blocks, profile: "foreign".to_owned() }
 }
 
@@ -59,7 +59,8 @@ pub(super) fn car_file(
         }
         Ok(())
     })?;
-    Ok(content(file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?))
+    let (link, blocks) = file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?;
+    Ok(content(link, blocks))
 }
 
 /// Writes the bytes of the file that [`car_file`] stores.
@@ -152,6 +153,9 @@ impl DirectoryOrigin {
         }
         let cid = archive.original_cid(root).to_string();
         let state = self.digest.state();
-        Ok((Origin { cid, tsize, state, block: None }, file.finish(sink)?.map(content)))
+        Ok((
+            Origin { cid, tsize, state, block: None },
+            file.finish(sink)?.map(|(link, blocks)| content(link, blocks)),
+        ))
     }
 }

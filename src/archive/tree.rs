@@ -280,7 +280,9 @@ impl Walk<'_, '_, '_> {
             let name = name_of(self.archive.original_cid(root).to_string())?;
             let path = path.join(name.as_bytes());
             match self.node(root) {
-                Ok(node) => self.make(Some((directory, name)), path, node, *root, None).map(drop),
+                Ok((node, origin)) => {
+                    self.make(Some((directory, name)), path, node, origin, *root, None).map(drop)
+                }
                 Err(error) => self.skip(path, error),
             }?;
         }
@@ -314,7 +316,7 @@ impl Walk<'_, '_, '_> {
         if is_private {
             node.mode = Some(if is_directory { 0o700 } else { 0o600 });
         }
-        let top = self.make(None, path, (node, origin), *root, ino)?;
+        let top = self.make(None, path, node, origin, *root, ino)?;
         Ok(is_directory.then_some(top))
     }
 
@@ -328,7 +330,8 @@ impl Walk<'_, '_, '_> {
         &mut self,
         place: Option<(u64, Name)>,
         path: TreePath,
-        (node, origin): (ImportNode, Option<Origin>),
+        node: ImportNode,
+        origin: Option<Origin>,
         cid: Cid,
         ino: Option<Ino>,
     ) -> Result<u64, ArchiveError> {
@@ -481,7 +484,7 @@ impl Walk<'_, '_, '_> {
         if ino.is_none() && open.ino.is_some() {
             self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
-        self.make(Some((open.node, name)), path, (node, origin), cid, ino).map(drop)
+        self.make(Some((open.node, name)), path, node, origin, cid, ino).map(drop)
     }
 
     /// Creates the entries that exist only in the metadata. With `lacks_names`, the others among them

@@ -350,7 +350,7 @@ pub(super) fn open_folder(
     spec: &BackendSpec,
 ) -> Result<Option<Arc<dyn PlainFolder>>, BackendError> {
     let slot = PlainFolderSlot::default();
-    open_parsed(spec, parse_spec(spec)?, false, (None, None), Some(&slot))?;
+    open_parsed(spec, parse_spec(spec)?, false, None, None, Some(&slot))?;
     Ok(slot.into_inner())
 }
 
@@ -383,7 +383,8 @@ fn open_encoded(
         spec,
         parsed,
         create,
-        (plain_dir.as_deref(), listing_cache.as_deref()),
+        plain_dir.as_deref(),
+        listing_cache.as_deref(),
         plain_folder,
     )?;
     match state {
@@ -396,7 +397,7 @@ fn open_encoded(
 
 /// Opens a backend without its compression or encryption, to reach its key files.
 pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
-    open_parsed(spec, parse_spec(spec)?, create, (None, None), None)
+    open_parsed(spec, parse_spec(spec)?, create, None, None, None)
 }
 
 fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
@@ -407,7 +408,8 @@ fn open_parsed(
     spec: &BackendSpec,
     parsed: Parsed,
     create: bool,
-    (cache_dir, listing_cache): (Option<&Path>, Option<&Path>),
+    cache_dir: Option<&Path>,
+    listing_cache: Option<&Path>,
     plain_folder: Option<&PlainFolderSlot>,
 ) -> Result<Plain, BackendError> {
     if let Some(path) = parsed.config.local_path() {

@@ -110,7 +110,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
         output.sentence(&Unpublished { ended }, &text);
         return Ok(());
     }
-    let root = upload((&target, inner), &kubo, &bridge, output)?;
+    let root = upload(&target, inner, &kubo, &bridge, output)?;
     if let Some(path) = &request.mfs {
         wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
     }
@@ -136,7 +136,8 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
 /// Streams the tree to Kubo as a CAR archive that the daemon writes into a pipe. Returns the root
 /// CID.
 fn upload(
-    (target, inner): (&Target, Vec<u8>),
+    target: &Target,
+    inner: Vec<u8>,
     kubo: &Arc<Publisher>,
     bridge: &Bridge,
     output: &Output,

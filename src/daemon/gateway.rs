@@ -145,10 +145,11 @@ impl FileTree {
     fn may(
         &self,
         volume: &Volume,
-        node: (Ino, &InodeRecord),
+        ino: Ino,
+        record: &InodeRecord,
         wanted: u32,
     ) -> Result<(), BackendError> {
-        let may = self.principal()?.may(&volume.namespace.tree, node, wanted);
+        let may = self.principal()?.may(&volume.namespace.tree, ino, record, wanted);
         if may.map_err(|error| backend_error(error.into()))? { Ok(()) } else { Err(self.denied()) }
     }
 
@@ -161,7 +162,7 @@ impl FileTree {
     ) -> Result<(Found, Option<Bytes>), VfsError> {
         let refused = |_| VfsError::from(Errno::AGAIN);
         let (ino, record) = self.walk(volume, path).map_err(refused)?;
-        self.may(volume, (ino, &record), Principal::READ).map_err(refused)?;
+        self.may(volume, ino, &record, Principal::READ).map_err(refused)?;
         let found = found(ino, &record).ok_or(Errno::AGAIN)?;
         if found.is_directory || found.size > max_bytes as u64 {
             return Ok((found, None));
@@ -198,7 +199,7 @@ impl FileTree {
                 record = volume.vfs.attributes(at).map_err(backend_error)?;
                 continue;
             }
-            self.may(volume, (at, &record), Principal::SEARCH)?;
+            self.may(volume, at, &record, Principal::SEARCH)?;
             if part.starts_with(HIDDEN.as_bytes()) {
                 return Err(none());
             }
@@ -226,7 +227,7 @@ impl Tree for FileTree {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
-        self.may(&volume, (ino, &record), Principal::READ)?;
+        self.may(&volume, ino, &record, Principal::READ)?;
         found(ino, &record).ok_or_else(|| {
             BackendError::new(ErrorKind::NotFound, "the path is neither a file nor a directory")
         })
@@ -235,7 +236,7 @@ impl Tree for FileTree {
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
-        self.may(&volume, (ino, &record), Principal::READ | Principal::SEARCH)?;
+        self.may(&volume, ino, &record, Principal::READ | Principal::SEARCH)?;
         let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(backend_error)?;
         let listed = entries.into_iter().map(|entry| {
             let is_link = entry.name == b"." || entry.name == b"..";

@@ -177,13 +177,13 @@ impl DaemonState {
             return ArchiveUpload::begin(volume, path);
         }
         may_reach(&volume, access, path)?;
-        FileUpload::begin(volume, Arc::clone(&self.name_editor), (path, access), expected.clone())
+        FileUpload::begin(volume, Arc::clone(&self.name_editor), path, access, expected.clone())
     }
 
     pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<()> {
         let volume = self.volume()?;
         may_reach(&volume, &target.access, &target.path)?;
-        remove(&volume, &self.name_editor, (&target.path, &target.access), &target.expected)?;
+        remove(&volume, &self.name_editor, &target.path, &target.access, &target.expected)?;
         self.replicate_tree(&volume)
     }
 

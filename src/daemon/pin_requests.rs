@@ -539,7 +539,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
     let volume = daemon_state.volume()?;
     let path = free_path(&volume, request)?;
     daemon_state.requests.set(&request.id, |stored| stored.path = Some(path.clone()))?;
-    import(&volume, path.as_bytes(), (archive, Unpacking::FilesIfPossible), &mut |_| {})?;
+    import(&volume, path.as_bytes(), archive, Unpacking::FilesIfPossible, &mut |_| {})?;
     let cid = cid_at(&volume, &path)?;
     if !is_same_cid(&cid, &request.pin.cid) {
         if let Some((entry, kind)) = find_entry(&volume, &path)? {

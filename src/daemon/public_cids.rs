@@ -195,7 +195,7 @@ impl PublicCids {
         while let Some((directory, path)) = pending.pop() {
             let Some(record) = inode(directory)? else { continue };
             let open =
-                Principal::Anyone.may(&namespace.tree, (directory, &record), Principal::SEARCH);
+                Principal::Anyone.may(&namespace.tree, directory, &record, Principal::SEARCH);
             if !open.map_err(metadata_error)? {
                 continue;
             }

@@ -123,7 +123,8 @@ pub fn block_of_folder(folder: &Path, id: &Cid) -> std::io::Result<Option<bytes:
 /// absent from `source` or corrupt.
 fn import_from(
     source: &BlockSource<'_>,
-    (backend, calls): (&dyn Backend, &BackendCalls),
+    backend: &dyn Backend,
+    calls: &BackendCalls,
     root: &Cid,
 ) -> Result<bool> {
     let failure = RefCell::new(None);
@@ -213,7 +214,7 @@ impl Replicator {
                 let mut at_all = matches!(presence, Presence::Present(_));
                 if let (false, Some(source)) = (at_all, source) {
                     let has = source(root)?.is_some();
-                    if has && !dry_run && !import_from(source, (&*backend, &calls), root)? {
+                    if has && !dry_run && !import_from(source, &*backend, &calls, root)? {
                         found.incomplete += 1;
                         continue;
                     }

@@ -109,7 +109,7 @@ impl Shared {
     /// Returns one worker's share of the memory budget.
     pub fn worker_memory(&self, is_large_upload: bool) -> Share<'_> {
         let backends = self.registry.specs().len().max(1);
-        self.memory_budget.share((backends, self.options.parallel_rounds.max(2)), is_large_upload)
+        self.memory_budget.share(backends, self.options.parallel_rounds.max(2), is_large_upload)
     }
 
     /// Stops all threads and tasks, and wakes all waiters.

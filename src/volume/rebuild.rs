@@ -136,7 +136,7 @@ impl Stage {
         for (id, record) in old.backend_records()? {
             new.set_backend_record(&id, Some(&record))?;
         }
-        let loaded = load_head(head, (new, &checkpoints), false)?;
+        let loaded = load_head(head, new, &checkpoints, false)?;
         copy_index(&index_of(old), &index_of(new))?;
         let mut failure = None;
         new.update_all_contents(&mut |root, record, _| match old.content(root) {
@@ -191,7 +191,8 @@ impl Stage {
     /// other settings stay those of this machine.
     fn adopt_settings(
         &self,
-        (volume, old): (&Path, &Namespace),
+        volume: &Path,
+        old: &Namespace,
         recovered: &Recovered,
         survey: &Survey,
     ) -> Result<()> {
@@ -220,7 +221,7 @@ impl Stage {
             let marker = BackendNote::load(old, &spec.id).map_err(failed)?.marker;
             markers.extend(marker.map(|marker| (spec.id.clone(), marker)));
         }
-        note_backends(&self.namespace, &specs, survey, (&recovered.manifest, &markers))
+        note_backends(&self.namespace, &specs, survey, &recovered.manifest, &markers)
     }
 
     /// Counts the pins that exist only on this disk and that the new tree does not reference.
@@ -284,7 +285,7 @@ pub(crate) fn fast_forward(
         let reason = format!("it would drop {files} that only this disk has");
         return stage.discard().map(|()| Outcome::Refused(reason));
     }
-    stage.adopt_settings((dir, old.0), &recovered, survey)?;
+    stage.adopt_settings(dir, old.0, &recovered, survey)?;
     stage.commit(&format!("fast-forwarded to {recovered}"), "")?;
     Ok(Outcome::Staged(recovered.unsent))
 }
@@ -299,7 +300,7 @@ pub(crate) fn switch(
     let stage = Stage::create(dir)?;
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
     let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
-    stage.adopt_settings((dir, old.0), &recovered, survey)?;
+    stage.adopt_settings(dir, old.0, &recovered, survey)?;
     stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")?;
     Ok(recovered.unsent)
 }
@@ -319,7 +320,8 @@ pub(crate) fn note_backends(
     namespace: &Namespace,
     specs: &[BackendSpec],
     survey: &Survey,
-    (manifest, markers): (&Manifest, &BTreeMap<BackendId, Uuid>),
+    manifest: &Manifest,
+    markers: &BTreeMap<BackendId, Uuid>,
 ) -> Result<()> {
     let history = LocalHistory::of(manifest);
     for spec in specs {

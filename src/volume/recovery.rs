@@ -95,7 +95,8 @@ impl Recovery {
 /// Opens backends read-only, skipping unreachable ones.
 pub(crate) fn open_readers(
     specs: &[BackendSpec],
-    (dir, keys): (&Path, &KeyStore),
+    dir: &Path,
+    keys: &KeyStore,
 ) -> Vec<(BackendId, Arc<dyn Backend>)> {
     let open = |spec: &BackendSpec| {
         let opened = open_reader(spec, dir, keys.clone());
@@ -121,7 +122,7 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
     let specs = super::backend::connect::parse_backends(urls, &[])?;
     let mut found: Vec<(String, VolumeSummary)> = Vec::new();
     let keys = KeyStore::of_volume(scratch.path());
-    for (id, backend) in open_readers(&specs, (scratch.path(), &keys)) {
+    for (id, backend) in open_readers(&specs, scratch.path(), &keys) {
         let url = specs.iter().find(|spec| spec.id == id).map(|spec| spec.url.clone());
         let volumes = volumes_on_backend(&backend, &bridge).unwrap_or_else(|error| {
             tracing::warn!(%error, backend = %id, "cannot check the backend for other volumes");
@@ -351,7 +352,7 @@ fn load(
     };
     let unchecked_files = check_blocks(&namespace, &survey).map_err(failed)?;
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
-    note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
+    note_backends(&namespace, &backends.specs, &survey, &recovered.manifest, &markers)?;
 
     let dirs = (checkpoints.as_path(), &*dir.join("events"));
     recover_events(source, &recovered.manifest, dirs, &namespace, &survey.bridge)
@@ -549,7 +550,7 @@ fn discover(
         unlock_others(&new, &keys, ask)?;
         // Pack indexes are cached by id, and an id may be that of the named backend.
         let scratch = dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len()));
-        let opened = open_readers(&new, (&scratch, &keys));
+        let opened = open_readers(&new, &scratch, &keys);
         for one in Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends {
             addresses.extend(new.iter().find(|spec| spec.id == one.id).cloned());
             survey.backends.push(one);

@@ -206,14 +206,13 @@ impl Startup<'_> {
             }
             // The tree of a cluster's node is in use, so only a follower's updates may replace it.
             None if self.options.node.is_some() => {
-                if standing((&namespace, &history), &mut survey).map_err(failed)? != Relation::Known
-                {
+                if standing(&namespace, &history, &mut survey).map_err(failed)? != Relation::Known {
                     let text = "the backends have newer changes, which this node must load first";
                     return Err(busy(text));
                 }
                 false
             }
-            None => self.fast_forward((&namespace, &history), &conflicts, &mut survey)?,
+            None => self.fast_forward(&namespace, &history, &conflicts, &mut survey)?,
         };
         if rebuilt {
             drop((namespace, backends, reachable, survey));
@@ -221,7 +220,7 @@ impl Startup<'_> {
             namespace = self.open_namespace()?;
             backends = self.attach_backends(&namespace)?;
         } else {
-            self.fetch_patches((&namespace, &history), &mut survey, backends.len())
+            self.fetch_patches(&namespace, &history, &mut survey, backends.len())
                 .map_err(failed)?;
             session.has_unread_journal =
                 !self.fetch_staged_patches(&namespace, &history, backends.len(), || survey)?;
@@ -274,7 +273,7 @@ impl Startup<'_> {
         if writes {
             let reader = running.map(|(_, vfs)| vfs.tree_reader());
             // A backend that the last checkpoint adds may hold still newer changes.
-            while !self.promote((&follower, reader), &mut session, &namespace, &backends)? {
+            while !self.promote(&follower, reader, &mut session, &namespace, &backends)? {
                 backends = self.attach_backends(&namespace)?;
             }
         } else {
@@ -288,7 +287,8 @@ impl Startup<'_> {
     /// without the last step if the volume's backends have changed.
     fn promote(
         &self,
-        (follower, reader): (&Follower, Option<&dyn TreeReader>),
+        follower: &Follower,
+        reader: Option<&dyn TreeReader>,
         session: &mut Session,
         namespace: &Namespace,
         backends: &[Attached],
@@ -311,7 +311,7 @@ impl Startup<'_> {
         if specs.len() != backends.len() || !specs.iter().all(is_attached) {
             return Ok(false);
         }
-        rebuild::note_backends(namespace, &specs, &survey, (&head.manifest, &BTreeMap::new()))?;
+        rebuild::note_backends(namespace, &specs, &survey, &head.manifest, &BTreeMap::new())?;
         if let Some(election) = &election {
             election::note_unsurveyed(namespace, &specs, election)?;
         }
@@ -446,8 +446,13 @@ impl Startup<'_> {
             });
             match alias {
                 Some((primary, Some(true))) if as_expected != Some(false) => {
-                    let volume = (self.dir, namespace);
-                    let notice = aliases::merge(volume, &one.spec.id, &primary, SystemClock.now())?;
+                    let notice = aliases::merge(
+                        self.dir,
+                        namespace,
+                        &one.spec.id,
+                        &primary,
+                        SystemClock.now(),
+                    )?;
                     (self.options.notify)(&notice);
                     continue;
                 }
@@ -535,7 +540,8 @@ impl Startup<'_> {
     /// during which a backend was unreachable.
     fn fetch_patches(
         &self,
-        (namespace, history): (&Namespace, &LocalHistory),
+        namespace: &Namespace,
+        history: &LocalHistory,
         survey: &mut Survey,
         configured: usize,
     ) -> Result<(), ReplicationError> {
@@ -596,7 +602,8 @@ impl Startup<'_> {
     /// Stages a fast-forward to the best head that is ahead; returns whether there is one.
     fn fast_forward(
         &self,
-        (namespace, history): (&Namespace, &LocalHistory),
+        namespace: &Namespace,
+        history: &LocalHistory,
         conflicts: &Conflicts,
         survey: &mut Survey,
     ) -> Result<bool> {

@@ -127,7 +127,7 @@ impl Operation for SyncKeys {
                 {
                     break;
                 }
-                result = pass(&volume.collector, (id, &state), &mut on_step);
+                result = pass(&volume.collector, id, &state, &mut on_step);
             }
             RecoveryCheck::new(volume).run(id);
             let (encryption, has_keys) = state.progress();

@@ -92,7 +92,8 @@ impl Operation for Import {
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],
-    (file, unpacking): (File, Unpacking),
+    file: File,
+    unpacking: Unpacking,
     progress: Progress<'_>,
 ) -> Result<ImportedTree> {
     resolve_new_entry(volume, path)?;

@@ -161,7 +161,8 @@ impl Builder<'_, '_> {
     fn build(
         &mut self,
         mut walk: Walk,
-        (top_parent, top_name): (Ino, &Name),
+        top_parent: Ino,
+        top_name: &Name,
         progress: Progress<'_>,
     ) -> Result<(), BackupError> {
         let mut parent = top_parent;
@@ -229,7 +230,10 @@ impl Operation for ImportBackup {
                     quotas: Vec::new(),
                 };
                 let walk = Walk::new(&self.path, top);
-                job.run("the restore", |progress| builder.build(walk, place, progress))?;
+                job.run("the restore", |progress| {
+                    let (parent, name) = place;
+                    builder.build(walk, parent, name, progress)
+                })?;
                 Ok(builder.quotas)
             })?;
         drop(browser);

@@ -70,7 +70,7 @@ impl Operation for BrowseBackup {
         if directory.kind != FileKind::Directory {
             return Err(usage(format!("{} is not a directory", printable_path(&self.path))));
         }
-        let mut entries = browser.page((&self.path, &directory), &self.after, self.limit + 1)?;
+        let mut entries = browser.page(&self.path, &directory, &self.after, self.limit + 1)?;
         let more = entries.drain(self.limit.min(entries.len())..).count() > 0;
         let last = entries.last().and_then(|entry| entry.href.rsplit('/').next());
         let next = last.filter(|_| more).map(str::to_owned);

@@ -195,8 +195,10 @@ impl Operation for ExportPieces {
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
         let written = write_pieces(
             &dir,
-            (root, self.piece_size),
-            (&mut load, &mut prefetch),
+            root,
+            self.piece_size,
+            &mut load,
+            &mut prefetch,
             &mut |done, total| {
                 progress(ProgressReport {
                     what: "bytes exported".into(),
@@ -254,7 +256,8 @@ fn write(
         &mut out,
         version,
         roots,
-        (&mut load, &mut prefetch),
+        &mut load,
+        &mut prefetch,
         &mut |written| {
             let (what, done, total) = match written.total_bytes {
                 Some(total) => ("bytes exported", written.bytes, total),

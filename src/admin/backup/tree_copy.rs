@@ -54,8 +54,7 @@ impl<'c> TreeCopy<'c> {
         let volume = self.volume;
         let making = volume.vfs.begin_making(parent, name);
         let mut intake = Intake::new(volume, &making, self.interruption);
-        let mut walk =
-            Comparison::new((self.view, Some(top)), (self.view, None)).map_err(failed)?;
+        let mut walk = Comparison::new(self.view, Some(top), self.view, None).map_err(failed)?;
         let mut directories = Vec::new();
 
         while let Some(step) = walk.step().map_err(failed)? {

@@ -40,7 +40,8 @@ pub(crate) fn denied(what: &str) -> Error {
 pub(crate) fn find_as(
     volume: &Volume,
     who: &Principal,
-    (top, names): (Ino, &[Name]),
+    top: Ino,
+    names: &[Name],
     wanted: u32,
     what: &str,
 ) -> Result<Ino> {
@@ -49,7 +50,7 @@ pub(crate) fn find_as(
     names.iter().try_fold(top, |at, name| {
         let record = namespace.inode(at).map_err(fail)?;
         if record.kind == FileKind::Directory
-            && !who.may(&namespace.tree, (at, &record), wanted).map_err(fail)?
+            && !who.may(&namespace.tree, at, &record, wanted).map_err(fail)?
         {
             return Err(denied(what));
         }
@@ -66,7 +67,7 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
         return Ok(());
     }
     let (names, what) = split_path(path)?;
-    match find_as(volume, &principal(access)?, (Ino::ROOT, &names), Principal::SEARCH, &what) {
+    match find_as(volume, &principal(access)?, Ino::ROOT, &names, Principal::SEARCH, &what) {
         Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
         _ => Ok(()),
     }
@@ -121,14 +122,14 @@ fn check_permissions(
     let mut at = Ino::ROOT;
     for name in &entry.parents {
         let record = volume.namespace.inode(at).map_err(failed)?;
-        if !who.may(&volume.namespace.tree, (at, &record), Principal::SEARCH).map_err(failed)? {
+        if !who.may(&volume.namespace.tree, at, &record, Principal::SEARCH).map_err(failed)? {
             return Err(denied("lacks search permission on a parent directory"));
         }
         at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
     }
     let above = volume.namespace.inode(entry.parent).map_err(failed)?;
     let wanted = Principal::WRITE | Principal::SEARCH;
-    if !who.may(&volume.namespace.tree, (entry.parent, &above), wanted).map_err(failed)? {
+    if !who.may(&volume.namespace.tree, entry.parent, &above, wanted).map_err(failed)? {
         return Err(denied("lacks write permission on the parent directory"));
     }
     let existing = match volume.vfs.lookup(entry.parent, &entry.name) {

@@ -75,8 +75,9 @@ impl Editor<'_> {
         Ok(owner)
     }
 
-    fn require(&self, inode: (Ino, &InodeRecord), wanted: u32, what: &str) -> Result<()> {
-        let allowed = principal(&self.access)?.may(&self.volume.namespace.tree, inode, wanted);
+    fn require(&self, ino: Ino, record: &InodeRecord, wanted: u32, what: &str) -> Result<()> {
+        let allowed =
+            principal(&self.access)?.may(&self.volume.namespace.tree, ino, record, wanted);
         if allowed.map_err(failed)? { Ok(()) } else { Err(denied(what)) }
     }
 
@@ -102,7 +103,7 @@ impl Editor<'_> {
                 return Err(usage(format!("{} cannot be moved into itself", from.what)));
             }
             // Moving a directory changes its `..` entry.
-            self.require((ino, &record), Principal::WRITE, &from.what)?;
+            self.require(ino, &record, Principal::WRITE, &from.what)?;
         }
         self.names.rename(self.volume, from, to)
     }
@@ -143,7 +144,7 @@ impl Editor<'_> {
             if let Some(entry) = next.take() {
                 let (ino, record) = self.existing(&entry)?;
                 if record.kind == FileKind::Directory {
-                    self.require((ino, &record), Principal::READ, &entry.what)?;
+                    self.require(ino, &record, Principal::READ, &entry.what)?;
                     open.push(OpenDirectory { entry, ino, after: 0 });
                 } else {
                     self.delete(&entry)?;

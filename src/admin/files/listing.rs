@@ -41,8 +41,8 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
     let mut total = None;
     let (rows, next) =
         match (request.name.as_deref().filter(|name| !name.is_empty()), request.order) {
-            (Some(name), _) => search(volume, (ino, path), name, limit, after)?,
-            (None, None) => entries(volume, (ino, path), limit, after)?,
+            (Some(name), _) => search(volume, ino, path, name, limit, after)?,
+            (None, None) => entries(volume, ino, path, limit, after)?,
             (None, Some(order)) => {
                 let page = sorted_page(volume, ino, order, limit, after)?;
                 total = Some(page.total);
@@ -64,7 +64,8 @@ fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 
 fn entries(
     volume: &Volume,
-    (ino, path): (Ino, &[u8]),
+    ino: Ino,
+    path: &[u8],
     limit: usize,
     after: Option<&str>,
 ) -> Result<(Vec<Row>, Option<String>)> {
@@ -85,7 +86,8 @@ fn entries(
 /// Searches a bounded number of entries, so a page may be empty although more follow.
 fn search(
     volume: &Volume,
-    (ino, path): (Ino, &[u8]),
+    ino: Ino,
+    path: &[u8],
     name: &str,
     limit: usize,
     after: Option<&str>,

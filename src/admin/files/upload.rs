@@ -58,7 +58,8 @@ impl FileUpload {
     pub fn begin(
         volume: Arc<Volume>,
         name_editor: Arc<NameEditor>,
-        (path, access): (&[u8], &Access),
+        path: &[u8],
+        access: &Access,
         expected: Expected,
     ) -> Result<Box<dyn Upload>> {
         let entry = resolve_entry(&volume, path)?;
@@ -150,7 +151,8 @@ impl FileUpload {
 pub(crate) fn remove(
     volume: &Volume,
     name_editor: &NameEditor,
-    (path, access): (&[u8], &Access),
+    path: &[u8],
+    access: &Access,
     expected: &Expected,
 ) -> Result<()> {
     let entry = resolve_entry(volume, path)?;
@@ -202,7 +204,7 @@ impl Upload for ArchiveUpload {
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
         self.file.rewind().map_err(failed)?;
         let Self { volume, path, file } = *self;
-        import(&volume, &path, (file, Unpacking::Files), &mut |_| {}).map_err(|failure| {
+        import(&volume, &path, file, Unpacking::Files, &mut |_| {}).map_err(|failure| {
             match failure.code {
                 // The damage is in the client's archive, not in the volume.
                 ErrorCode::Damaged => usage(failure),

@@ -62,7 +62,8 @@ impl Placement<'_> {
     fn submit(
         &mut self,
         label: &str,
-        (root, record): (Cid, &ContentRecord),
+        root: Cid,
+        record: &ContentRecord,
         progress: Progress<'_>,
     ) -> Result<()> {
         let volume = self.volume;
@@ -157,7 +158,7 @@ pub(crate) fn replicate_to(
     let mut contents = 0;
     let files = each_pin(volume, of, &mut |label, root, record| {
         contents += 1;
-        placement.submit(label, (root, &record), progress)
+        placement.submit(label, root, &record, progress)
     })?;
     while wait && !placement.window.is_empty() {
         placement.poll(progress)?;

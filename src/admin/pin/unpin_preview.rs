@@ -75,7 +75,7 @@ impl UnpinEffect {
                 } else if record.refs > 1 && shared.len() < MAX_SHARED {
                     shared.insert(root, SharedPin { selected_files: 1, policy });
                 } else {
-                    effect.add((&root, &record), &policy, 1, &moment);
+                    effect.add(&root, &record, &policy, 1, &moment);
                 }
                 if effect.files.is_multiple_of(PROGRESS_EVERY) {
                     let what = "files checked".into();
@@ -95,7 +95,7 @@ impl UnpinEffect {
         }
         for (root, pin) in &shared {
             if let Some(record) = volume.namespace.content(root).map_err(failed)? {
-                effect.add((root, &record), &pin.policy, pin.selected_files, &moment);
+                effect.add(root, &record, &pin.policy, pin.selected_files, &moment);
             }
         }
         Ok(effect)
@@ -103,7 +103,8 @@ impl UnpinEffect {
 
     fn add(
         &mut self,
-        (root, record): (&Cid, &ContentRecord),
+        root: &Cid,
+        record: &ContentRecord,
         policy: &Policy,
         files: u64,
         moment: &Moment<'_>,

@@ -50,7 +50,7 @@ impl Operation for CompareTrees {
         }
         let mut found =
             Differences { from: from.moment(), to: to.moment(), ..Differences::default() };
-        let mut walk = Comparison::new((&old, old_top), (&new, new_top)).map_err(failed)?;
+        let mut walk = Comparison::new(&old, old_top, &new, new_top).map_err(failed)?;
         let interruption = Interruption::of_client(volume, client);
         let mut done = 0u64;
         while let Some(step) = walk.step().map_err(failed)? {

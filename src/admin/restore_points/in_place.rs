@@ -94,8 +94,7 @@ impl InPlace<'_, '_> {
         let volume = self.volume;
         let current = volume.namespace.views.now().map_err(failed)?;
         let existing = current.resolve(Ino::ROOT, path).map_err(failed)?;
-        let mut walk =
-            Comparison::new((self.view, Some(top)), (&current, existing)).map_err(failed)?;
+        let mut walk = Comparison::new(self.view, Some(top), &current, existing).map_err(failed)?;
         let mut directory = Directory::new(parent);
         let mut ancestors = Vec::new();
         let mut protected = Protected::default();
@@ -178,7 +177,7 @@ impl InPlace<'_, '_> {
             return Ok(false);
         };
         let current = self.volume.namespace.views.now()?;
-        let mut walk = Comparison::new((&current, Some(top.ino)), (&current, None))?;
+        let mut walk = Comparison::new(&current, Some(top.ino), &current, None)?;
         while let Some(step) = walk.step()? {
             let Compared::Entry(pair) = step else { continue };
             match &pair.old {

@@ -30,7 +30,7 @@ fn change_between(
     let lasted_s = state.lasted_before_burst_s(volume.clock.now());
     let (old, old_top) = previous.open(volume, names)?;
     let (new, new_top) = state.open(volume, names)?;
-    let mut walk = Comparison::new((&old, old_top), (&new, new_top)).map_err(failed)?;
+    let mut walk = Comparison::new(&old, old_top, &new, new_top).map_err(failed)?;
     let mut removed = 0u64;
     let mut newer = 0u64;
     let mut is_recent = false;

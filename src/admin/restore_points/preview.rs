@@ -82,7 +82,7 @@ impl Operation for PreviewRestore {
             current = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
         }
         let new_top = current.resolve(Ino::ROOT, &top).map_err(failed)?;
-        let mut walk = Comparison::new((&earlier, old_top), (&current, new_top)).map_err(failed)?;
+        let mut walk = Comparison::new(&earlier, old_top, &current, new_top).map_err(failed)?;
         let mut preview =
             RestorePreview { from: state.moment(), effects: BTreeMap::new(), is_partial: false };
         while let Some(step) = walk.step().map_err(failed)? {

@@ -71,7 +71,8 @@ fn open_source<'v>(
 pub(in crate::admin) fn require_readable(
     volume: &Volume,
     sources: Arc<dyn Sources>,
-    (top, inode): (Ino, &InodeRecord),
+    top: Ino,
+    inode: &InodeRecord,
     names: &[Name],
 ) -> Result<()> {
     let mut restoration = Restoration::limited_to(sources);
@@ -97,7 +98,8 @@ pub(in crate::admin) fn require_readable(
 /// Names the files that a restore of `top`, whose path is `names`, has left out.
 pub(in crate::admin) fn report_lost_files(
     view: &TreeView<'_>,
-    (top, names): (Ino, &[Name]),
+    top: Ino,
+    names: &[Name],
     restoration: &Restoration,
     report: &mut RestoredPath,
 ) -> Result<()> {
@@ -122,7 +124,7 @@ impl Operation for LocateVersion {
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
         let mut restoration = Restoration::limited_to(VolumeSources::probing(volume));
-        let mut walk = Comparison::new((&view, Some(top)), (&view, None)).map_err(failed)?;
+        let mut walk = Comparison::new(&view, Some(top), &view, None).map_err(failed)?;
         while let Some(step) = walk.step().map_err(failed)? {
             let Compared::Entry(pair) = step else { continue };
             let Some(node) = &pair.old else { continue };
@@ -137,7 +139,7 @@ impl Operation for LocateVersion {
                 report.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
             }
         }
-        report_lost_files(&view, (top, &names), &restoration, &mut report)?;
+        report_lost_files(&view, top, &names, &restoration, &mut report)?;
         Ok(LocatedVersion { path: state.browsable_path(&names), report })
     }
 }
@@ -146,7 +148,8 @@ impl Operation for LocateVersion {
 fn restore_parents(
     volume: &Volume,
     editor: &NameEditor,
-    (state, view): (&State, &TreeView<'_>),
+    state: &State,
+    view: &TreeView<'_>,
     parents: &[Name],
 ) -> Result<Ino> {
     let mut at = Ino::ROOT;
@@ -166,7 +169,7 @@ fn restore_parents(
                 let entry = EntryPath { parents, parent: at, name: name.clone(), what };
                 let mut staging = StagingName::new(at);
                 at = staging.create(volume, editor, &entry, |hidden| {
-                    create_directory(volume, (at, hidden), &old).map_err(fail)
+                    create_directory(volume, at, hidden, &old).map_err(fail)
                 })?;
                 staging.close(volume)?;
             }
@@ -179,7 +182,8 @@ fn restore_parents(
 /// Creates an empty directory with the attributes and the policy of `old`.
 pub(crate) fn create_directory(
     volume: &Volume,
-    (parent, name): (Ino, &Name),
+    parent: Ino,
+    name: &Name,
     old: &TreeNode,
 ) -> Result<Ino, VfsError> {
     let node = NewNode {
@@ -229,7 +233,7 @@ impl Operation for RestorePath {
         let sources: Arc<dyn Sources> = VolumeSources::probing(volume);
         let mut restoration = Restoration::limited_to(Arc::clone(&sources));
         let inode = view.inode(top).map_err(failed)?;
-        require_readable(volume, Arc::clone(&sources), (top, &inode), &names)?;
+        require_readable(volume, Arc::clone(&sources), top, &inode, &names)?;
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.stop("the restore").is_err();
         let rebuilt =
@@ -261,7 +265,7 @@ impl Operation for RestorePath {
             (report.path, report.undo) = (path_of(&names), Some(point_of_now(volume)?));
             let parents = &names[..names.len().saturating_sub(1)];
             let editor = NameEditor::new(mountpoint.map(Into::into));
-            let parent = restore_parents(volume, &editor, (&state, &view), parents)?;
+            let parent = restore_parents(volume, &editor, &state, &view, parents)?;
             let mut in_place = InPlace {
                 volume,
                 editor: &editor,
@@ -280,7 +284,7 @@ impl Operation for RestorePath {
             let undo = report.undo.as_deref().unwrap_or_default();
             record_event(volume, EventKind::SnapshotCreated, undo, &detail);
         }
-        report_lost_files(&view, (top, &names), &restoration, &mut report)?;
+        report_lost_files(&view, top, &names, &restoration, &mut report)?;
         Ok(report)
     }
 }

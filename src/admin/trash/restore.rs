@@ -112,8 +112,10 @@ fn incomplete(root: Cid, path: &str, error: ReplicationError) -> Error {
 /// known.
 fn create_file(
     volume: &Volume,
-    (root, record): (Cid, &ContentRecord),
-    (parent, name): (Ino, &Name),
+    root: Cid,
+    record: &ContentRecord,
+    parent: Ino,
+    name: &Name,
     old: Option<&InodeRecord>,
     path: &str,
 ) -> Result<()> {
@@ -154,8 +156,8 @@ impl Operation for RestoreTrash {
         let _hold = volume.store.hold();
         volume.replicator.fetch_all(&[root]).map_err(|error| incomplete(root, &path, error))?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
-        create_atomically(volume, mountpoint, &self.path, spool, |_, place| {
-            create_file(volume, (root, &record), place, None, &path)
+        create_atomically(volume, mountpoint, &self.path, spool, |_, (parent, name)| {
+            create_file(volume, root, &record, parent, name, None, &path)
         })?;
         let copies_elsewhere = record.good_copies().count();
         Ok(RestoredFile { path, cid: root.to_string(), size: record.size, copies_elsewhere })
@@ -279,7 +281,7 @@ impl<'v> PathRestore<'v> {
             let deleted = self.source_of(&names[..=depth]).and_then(|path| self.deleted.get(&path));
             at = self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = if let Some(old) = &saved {
-                    create_directory(volume, (at, hidden), old)
+                    create_directory(volume, at, hidden, old)
                 } else if let Some(old) = deleted.filter(|old| old.kind == FileKind::Directory) {
                     create_empty(volume, at, hidden, old)
                 } else {
@@ -327,13 +329,7 @@ impl<'v> PathRestore<'v> {
         let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
         self.staging.create(volume, &self.editor, &entry, |hidden| {
             let Some((position, node)) = saved else {
-                return create_file(
-                    volume,
-                    (root, &record),
-                    (parent, hidden),
-                    Some(old),
-                    &entry.what,
-                );
+                return create_file(volume, root, &record, parent, hidden, Some(old), &entry.what);
             };
             let view = &self.points[position];
             let copied = volume.vfs.policy_in(view, node.ino).and_then(|policy| {

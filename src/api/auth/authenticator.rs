@@ -142,7 +142,7 @@ impl Auth {
         let owner = Caller { name, role: Role::Admin, user: None };
         let now = self.clock.now();
         let until = self.until(SIGN_IN);
-        self.sign_ins.lock().add(token_digest(secret.expose()), owner, None, (now, until));
+        self.sign_ins.lock().add(token_digest(secret.expose()), owner, None, now, until);
         Ok(secret)
     }
 
@@ -150,7 +150,7 @@ impl Auth {
         let secret = secret("session")?;
         let now = self.clock.now();
         let until = self.until(SESSION);
-        self.sessions.lock().add(token_digest(secret.expose()), caller, token, (now, until));
+        self.sessions.lock().add(token_digest(secret.expose()), caller, token, now, until);
         Ok(secret)
     }
 

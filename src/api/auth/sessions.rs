@@ -30,7 +30,8 @@ impl SessionTable {
         sha256: String,
         caller: Caller,
         token: Option<String>,
-        (now, expires): (Timestamp, Timestamp),
+        now: Timestamp,
+        expires: Timestamp,
     ) {
         self.sessions.retain(|session| session.expires > now);
         if self.sessions.len() >= self.capacity {

@@ -99,7 +99,7 @@ impl View {
     /// Starts a change as a job, if the caller's role allows it. The job may still be running.
     pub async fn run(&self, action: Action, request: impl IntoMessage) -> Result<Job, Problem> {
         self.caller.need(action.role())?;
-        self.provider.run_job(&self.caller, (action.label(), request)).await
+        self.provider.run_job(&self.caller, action.label(), request).await
     }
 
     /// Runs a change and redirects to `back`, which shows the result.

@@ -44,7 +44,7 @@ pub(super) async fn add(
 ) -> Result<Response, Problem> {
     change.need(Role::Admin)?;
     let request = AddBackend { url: backend.validate(None)?.into_url()? };
-    change.submit_with_success(&provider, Role::Admin, ("add a backend", request)).await
+    change.submit_with_success(&provider, Role::Admin, "add a backend", request).await
 }
 
 /// Add a backend with this ID. Without an address, change the settings of an existing one (admin).
@@ -57,12 +57,12 @@ pub(super) async fn add_or_change(
 ) -> Result<Response, Problem> {
     change.need(Role::Admin)?;
     let backend = backend.validate(Some(id.clone()))?;
-    let request = if backend.url.is_none() && !backend.settings.is_empty() {
+    let (what, request) = if backend.url.is_none() && !backend.settings.is_empty() {
         ("configure a backend", SetBackend { id, values: backend.settings }.into_message()?)
     } else {
         ("add a backend", AddBackend { url: backend.into_url()? }.into_message()?)
     };
-    change.submit_with_success(&provider, Role::Admin, request).await
+    change.submit_with_success(&provider, Role::Admin, what, request).await
 }
 
 /// The backend to test.
@@ -87,7 +87,7 @@ pub(super) async fn test_url(
     change.need(Role::Admin)?;
     BackendSpec::refuse_relative(&url).map_err(usage)?;
     let request = TestBackend { url, make };
-    change.submit(&provider, Role::Admin, ("test a backend URL", request)).await
+    change.submit(&provider, Role::Admin, "test a backend URL", request).await
 }
 
 /// Get a backend.
@@ -152,7 +152,7 @@ pub(super) async fn set(
             return Err(Problem::new(ProblemCode::Usage, text));
         }
     };
-    change.submit_with_success(&provider, Role::Admin, ("configure a backend", request)).await
+    change.submit_with_success(&provider, Role::Admin, "configure a backend", request).await
 }
 
 /// Options for removing a backend.
@@ -175,7 +175,7 @@ pub(super) async fn remove(
     QueryParams(RemoveBackendParams { force }): QueryParams<RemoveBackendParams>,
 ) -> Result<Response, Problem> {
     let request = RemoveBackend { id, force };
-    change.submit_with_success(&provider, Role::Admin, ("remove a backend", request)).await
+    change.submit_with_success(&provider, Role::Admin, "remove a backend", request).await
 }
 
 /// Options for draining a backend.
@@ -197,7 +197,7 @@ pub(super) async fn drain(
     JsonBody(DrainRequest { stop }): JsonBody<DrainRequest>,
 ) -> Result<Response, Problem> {
     let request = DrainBackend { id, stop, wait: false };
-    change.submit(&provider, Role::Admin, ("drain a backend", request)).await
+    change.submit(&provider, Role::Admin, "drain a backend", request).await
 }
 
 /// Return a backend to service: probe it now, clear its failures and verify its copies (operator).
@@ -208,7 +208,7 @@ pub(super) async fn recover(
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     let request = RecoverBackend { id, wait: false };
-    change.submit(&provider, Role::Operator, ("recover a backend", request)).await
+    change.submit(&provider, Role::Operator, "recover a backend", request).await
 }
 
 /// Options for adopting data that is already on a backend.
@@ -230,7 +230,7 @@ pub(super) async fn import(
     JsonBody(BackendImportRequest { dry_run }): JsonBody<BackendImportRequest>,
 ) -> Result<Response, Problem> {
     let request = ImportBackend { id, folder: None, dry_run };
-    change.submit(&provider, Role::Admin, ("import from a backend", request)).await
+    change.submit(&provider, Role::Admin, "import from a backend", request).await
 }
 
 /// Options for exporting a backend.
@@ -282,5 +282,5 @@ pub(super) async fn test(
     }
     let Json(Location { url, .. }) = show(State(provider.clone()), PathParam(id)).await?;
     let request = TestBackend { url, make: false };
-    change.submit(&provider, Role::Operator, ("test a backend", request)).await
+    change.submit(&provider, Role::Operator, "test a backend", request).await
 }

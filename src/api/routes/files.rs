@@ -310,7 +310,7 @@ pub(super) async fn add(
     }
     let expected = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
     let added =
-        form(&provider, (&path_of(&uri), &caller.access()), &expected, &headers, body).await?;
+        form(&provider, &path_of(&uri), &caller.access(), &expected, &headers, body).await?;
     Ok((StatusCode::CREATED, Json(added)))
 }
 

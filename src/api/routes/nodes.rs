@@ -110,7 +110,7 @@ pub(super) async fn promote(
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     let request = PromoteNode { node: Some(id), force: false };
-    change.submit(&provider, Role::Admin, ("promote a node", request)).await
+    change.submit(&provider, Role::Admin, "promote a node", request).await
 }
 
 /// Remove a node from the cluster. A leader hands over first (admin).
@@ -120,7 +120,7 @@ pub(super) async fn leave(
     change: ChangeRequest,
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("remove a node", LeaveCluster { node: Some(id) })).await
+    change.submit(&provider, Role::Admin, "remove a node", LeaveCluster { node: Some(id) }).await
 }
 
 /// Test every node by writing, reading and deleting a block (operator).

@@ -156,7 +156,7 @@ pub(super) async fn operate(
     JsonBody(operation): JsonBody<Operation>,
 ) -> Result<Response, Problem> {
     let (role, description, request) = operation.into_request()?;
-    change.submit(&provider, role, (description, request)).await
+    change.submit(&provider, role, description, request).await
 }
 
 #[cfg(test)]

@@ -60,10 +60,6 @@ impl Pins {
     }
 }
 
-fn verify_change(of: Vec<What>) -> (&'static str, VerifyPins) {
-    ("verify pins", VerifyPins::all_replicas(of))
-}
-
 /// Verify copies now by reading and hashing them (operator).
 #[utoipa::path(post, path = "/api/replication/pins/verify", tag = "pins", request_body = Pins, responses((status = 200, body = PinsVerified), (status = 202, body = Job)))]
 pub(super) async fn verify(
@@ -71,7 +67,8 @@ pub(super) async fn verify(
     change: ChangeRequest,
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, verify_change(pins.required_selectors()?)).await
+    let request = VerifyPins::all_replicas(pins.required_selectors()?);
+    change.submit(&provider, Role::Operator, "verify pins", request).await
 }
 
 /// Verify the copies of one pin (operator).
@@ -81,7 +78,8 @@ pub(super) async fn verify_one(
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, verify_change(vec![What::Cid(cid)])).await
+    let request = VerifyPins::all_replicas(vec![What::Cid(cid)]);
+    change.submit(&provider, Role::Operator, "verify pins", request).await
 }
 
 /// The pins to replicate, and options.
@@ -171,8 +169,8 @@ pub(super) async fn replicate(
 ) -> Result<Response, Problem> {
     let ReplicateRequest { cids, paths, to, target_backends, force, wait } = body;
     let options = ReplicateOptions { to, target_backends, force, wait, ..Default::default() };
-    let request = options.into_request(Pins { cids, paths }.required_selectors()?)?;
-    change.submit_with_success(&provider, Role::Operator, request).await
+    let (what, request) = options.into_request(Pins { cids, paths }.required_selectors()?)?;
+    change.submit_with_success(&provider, Role::Operator, what, request).await
 }
 
 /// Create the missing copies of one pin now, or add copies on given backends (operator).
@@ -183,8 +181,8 @@ pub(super) async fn replicate_one(
     PathParam(cid): PathParam,
     JsonBody(options): JsonBody<ReplicateOptions>,
 ) -> Result<Response, Problem> {
-    let request = options.into_request(vec![What::Cid(cid)])?;
-    change.submit_with_success(&provider, Role::Operator, request).await
+    let (what, request) = options.into_request(vec![What::Cid(cid)])?;
+    change.submit_with_success(&provider, Role::Operator, what, request).await
 }
 
 /// The pins to unpin, and options.
@@ -214,7 +212,7 @@ async fn submit_unpin(
     request: Unpin,
 ) -> Result<Response, Problem> {
     let needs_files = !request.files && request.of.iter().any(|one| matches!(one, What::Cid(_)));
-    change.submit(provider, Role::Admin, ("unpin", request)).await.map_err(|problem| {
+    change.submit(provider, Role::Admin, "unpin", request).await.map_err(|problem| {
         if needs_files && problem.code == ProblemCode::Usage {
             return problem.hint("to unpin every file that has a CID, send {\"files\": true}");
         }
@@ -301,7 +299,7 @@ pub(super) async fn register_all(
         return Err(Problem::new(ProblemCode::Usage, text));
     }
     let request = AddPinRequests { cids };
-    change.submit(&provider, Role::Admin, ("register pins", request)).await
+    change.submit(&provider, Role::Admin, "register pins", request).await
 }
 
 /// The options that IPFS Kit clients send when they register a pin.
@@ -366,7 +364,7 @@ pub(super) async fn register(
         None => Err(Problem::new(ProblemCode::Failed, "the pin request was not stored")),
     };
     let request = AddPinRequests { cids: vec![cid] };
-    change.submit_with(&provider, Role::Admin, ("register a pin", request), respond).await
+    change.submit_with(&provider, Role::Admin, "register a pin", request, respond).await
 }
 
 /// Retry delayed or cancelled replication now. An empty selection retries everything (operator).
@@ -377,7 +375,7 @@ pub(super) async fn retry(
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let request = RetryQueued { of: pins.selectors()? };
-    change.submit(&provider, Role::Operator, ("retry", request)).await
+    change.submit(&provider, Role::Operator, "retry", request).await
 }
 
 /// Retry the replication of one pin now (operator).
@@ -388,7 +386,7 @@ pub(super) async fn retry_one(
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let request = RetryQueued { of: vec![What::Cid(cid)] };
-    change.submit(&provider, Role::Operator, ("retry", request)).await
+    change.submit(&provider, Role::Operator, "retry", request).await
 }
 
 /// Suspend the replication of one pin for a day (operator).
@@ -399,7 +397,7 @@ pub(super) async fn cancel_one(
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let request = CancelQueued { of: vec![What::Cid(cid)] };
-    change.submit(&provider, Role::Operator, ("cancel", request)).await
+    change.submit(&provider, Role::Operator, "cancel", request).await
 }
 
 /// Suspend the replication of the selected pins for a day (operator).
@@ -410,5 +408,5 @@ pub(super) async fn cancel(
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let request = CancelQueued { of: pins.required_selectors()? };
-    change.submit(&provider, Role::Operator, ("cancel", request)).await
+    change.submit(&provider, Role::Operator, "cancel", request).await
 }

@@ -85,7 +85,7 @@ pub(super) async fn set(
             SetPolicy { path: path.map(String::into_bytes), text, dry_run }.into_message()?
         }
     };
-    change.submit(&provider, Role::Admin, ("set a policy", message)).await
+    change.submit(&provider, Role::Admin, "set a policy", message).await
 }
 
 /// Selects a named policy.
@@ -104,5 +104,5 @@ pub(super) async fn remove(
     change: ChangeRequest,
     QueryParams(PolicyNameParams { name }): QueryParams<PolicyNameParams>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("remove a policy", RemovePolicy { name })).await
+    change.submit(&provider, Role::Admin, "remove a policy", RemovePolicy { name }).await
 }

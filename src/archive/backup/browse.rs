@@ -204,7 +204,8 @@ impl<'t> Browser<'t> {
     /// Returns up to `limit` entries of the directory at `path` whose names follow `after`.
     pub fn page(
         &mut self,
-        (path, directory): (&[u8], &Entry),
+        path: &[u8],
+        directory: &Entry,
         after: &[u8],
         limit: usize,
     ) -> Result<Vec<BackupFile>> {

@@ -31,7 +31,8 @@ impl Descriptor {
     /// Returns the root and the blocks for piece number `piece` of `pieces`, counted from 1.
     pub fn build(
         &self,
-        (piece, pieces): (usize, usize),
+        piece: usize,
+        pieces: usize,
         subtrees: impl Iterator<Item = Link>,
     ) -> Result<(Cid, Vec<Block>), ArchiveError> {
         let stored = Stored { format: FORMAT, root: self.root.to_string(), piece, pieces };

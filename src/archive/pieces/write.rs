@@ -90,7 +90,8 @@ struct Writer<'w, 'l, 's> {
 impl Writer<'_, '_, '_> {
     fn write(
         &mut self,
-        (payload, root_blocks): (WideCid, Vec<Block>),
+        payload: WideCid,
+        root_blocks: Vec<Block>,
         blocks: &[PlannedBlock],
     ) -> Result<Piece, ArchiveError> {
         let mut out =
@@ -128,8 +129,10 @@ impl Writer<'_, '_, '_> {
 /// The manifest comes last. `progress` receives the bytes written and their total.
 pub(crate) fn write_pieces(
     dir: &Path,
-    (root, piece_size): (WideCid, u64),
-    (load, soon): (&mut Load<'_>, &mut Soon<'_>),
+    root: WideCid,
+    piece_size: u64,
+    load: &mut Load<'_>,
+    soon: &mut Soon<'_>,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Manifest, ArchiveError> {
     let planned = plan(root, capacity(piece_size), load)?;
@@ -142,16 +145,15 @@ pub(crate) fn write_pieces(
     let mut writer = Writer { dir, load, soon, progress };
     let mut manifest = Manifest { format: 1, root_cid: root.to_string(), pieces: Vec::new() };
     for (number, blocks) in (1..).zip(&planned) {
-        let payload = if planned.len() == 1 {
+        let (payload, root_blocks) = if planned.len() == 1 {
             (root, Vec::new())
         } else {
             let tops = blocks.iter().filter(|block| block.is_top);
             let links = tops.map(|top| Link { cid: cid_in_piece(top), size: 0, tsize: top.tsize });
-            let (payload, root_blocks) =
-                Descriptor { root }.build((number, planned.len()), links)?;
+            let (payload, root_blocks) = Descriptor { root }.build(number, planned.len(), links)?;
             (payload.into(), root_blocks)
         };
-        let piece = writer.write(payload, blocks)?;
+        let piece = writer.write(payload, root_blocks, blocks)?;
         if piece.size > piece_size {
             let reason =
                 format!("piece {number} is larger than planned; choose another --piece-size");

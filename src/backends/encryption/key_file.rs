@@ -92,7 +92,8 @@ impl KeyFiles {
     pub(super) async fn write(
         store: &dyn PackStore,
         keys: &Keys,
-        (oldest_epoch, post_quantum): (u32, bool),
+        oldest_epoch: u32,
+        post_quantum: bool,
     ) -> Result<()> {
         let keyring = &keys.keyring;
         let text = keys.keyring.encode()?;

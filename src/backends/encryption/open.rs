@@ -38,13 +38,8 @@ impl Plain {
         let Some(Storage { base, packs, pack_size, id, .. }) = self.storage() else {
             return Ok(self.backend);
         };
-        let backend = PackBackend::new(
-            self.backend.kind(),
-            (base, packs),
-            id,
-            Limits::none(pack_size),
-            index,
-        )?;
+        let backend =
+            PackBackend::new(self.backend.kind(), base, packs, id, Limits::none(pack_size), index)?;
         Ok(Arc::new(backend.with_encoding(Encoding { compress: true, encryption: None })))
     }
 
@@ -59,8 +54,8 @@ impl Plain {
         let limits = Limits::none(session.storage.pack_size);
         let base = Arc::new(EncryptedBase::new(Arc::clone(&session), compress));
         let encoding = Encoding { compress, encryption: Some(Arc::clone(&base) as _) };
-        let parts = (base as _, Arc::new(AuthenticatedStore(session)) as _);
-        let backend = PackBackend::new(self.backend.kind(), parts, id, limits, index)?;
+        let pack_store = Arc::new(AuthenticatedStore(session));
+        let backend = PackBackend::new(self.backend.kind(), base, pack_store, id, limits, index)?;
         Ok(Arc::new(backend.with_encoding(encoding)))
     }
 

@@ -229,8 +229,8 @@ impl Session {
         let is_current =
             |file: &&KeyFile| (file.key(), file.body.revision, file.body.oldest_epoch) == wanted;
         if files.iter().filter(is_current).count() < KeyFiles::COPIES {
-            let options = (oldest_epoch, self.uses_post_quantum());
-            KeyFiles::write(&*self.storage.packs, &keys, options).await?;
+            KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())
+                .await?;
         }
         self.remember(|state| {
             state.key.clone_from(&keys.newest.id);
@@ -266,7 +266,7 @@ impl Session {
                 );
             }
         };
-        KeyFiles::write(&*self.storage.packs, &keys, (oldest_epoch, self.uses_post_quantum()))
+        KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())
             .await?;
         self.remember(|state| {
             *state = State { backend: state.backend, oldest_epoch, ..State::default() }

@@ -183,7 +183,7 @@ impl Rpc {
         form: Option<ChunkedBody>,
     ) -> Result<Answer, BackendError> {
         let body = form.map(|form| (multipart::CONTENT_TYPE, Body::wrap(form)));
-        self.exchange(method, (path, arguments), &[], body).await
+        self.exchange(method, path, arguments, &[], body).await
     }
 
     /// Sends a POST request with a JSON body.
@@ -194,18 +194,19 @@ impl Rpc {
     ) -> Result<Answer, BackendError> {
         let text = serde_json::to_vec(value).map_err(|error| invalid(error.to_string()))?;
         let body = ("application/json", Body::from(text));
-        self.exchange(Method::POST, (path, &[]), &[], Some(body)).await
+        self.exchange(Method::POST, path, &[], &[], Some(body)).await
     }
 
     /// Sends a request with extra headers and an optional `(content type, body)`.
     pub async fn exchange(
         &self,
         method: Method,
-        target: (&str, &[(&str, &str)]),
+        path: &str,
+        arguments: &[(&str, &str)],
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
     ) -> Result<Answer, BackendError> {
-        self.transfer(0, method, target, headers, body).await
+        self.transfer(0, method, path, arguments, headers, body).await
     }
 
     /// Like [`Self::exchange`], and extends the timeout for `bytes` of data in either direction.
@@ -213,7 +214,8 @@ impl Rpc {
         &self,
         bytes: usize,
         method: Method,
-        (path, arguments): (&str, &[(&str, &str)]),
+        path: &str,
+        arguments: &[(&str, &str)],
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
     ) -> Result<Answer, BackendError> {

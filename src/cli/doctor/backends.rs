@@ -100,7 +100,8 @@ fn check_node_store(name: &str, node: &str, daemon: Option<&Location>) -> Findin
 fn check_backend(
     spec: &BackendSpec,
     known: Option<&Location>,
-    (keys, is_mounted): (&KeyStore, bool),
+    keys: &KeyStore,
+    is_mounted: bool,
 ) -> Finding {
     let name = format!("backend {}", spec.id);
     let check = Check(&name);
@@ -163,7 +164,8 @@ pub(super) fn all(
     specs: &[BackendSpec],
     locations: &[Location],
     safety: Option<&Safety>,
-    (keys, is_mounted): (&KeyStore, bool),
+    keys: &KeyStore,
+    is_mounted: bool,
 ) -> Vec<Finding> {
     if specs.is_empty() {
         let detail = "the volume has none, so its files exist only on this disk";
@@ -177,7 +179,7 @@ pub(super) fn all(
             return Check(&format!("backend {}", spec.id)).ok(&disk.detail);
         }
         let known = locations.iter().find(|location| location.id == spec.id.as_str());
-        check_backend(spec, known, (keys, is_mounted))
+        check_backend(spec, known, keys, is_mounted)
     });
     findings.extend(shared_domains(locations));
     let fix = "accept it as shown, or remove the backend";

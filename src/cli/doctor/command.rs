@@ -111,7 +111,8 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         &config.backends.iter().map(as_used).collect::<Vec<_>>(),
         locations,
         status.as_ref().ok().and_then(|status| status.safety.as_ref()),
-        (&KeyStore::of_volume(dir), is_mounted),
+        &KeyStore::of_volume(dir),
+        is_mounted,
     ));
     checks.push(match &status {
         Ok(_) if !is_mounted && config.backends.iter().any(|spec| node_of(&spec.url).is_some()) => {

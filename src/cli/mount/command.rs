@@ -141,7 +141,7 @@ fn mount_with_options(
     };
     let start =
         StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
-    prepare(&dir, (request, &options), (&sharing, &start))?;
+    prepare(&dir, request, &options, &sharing, &start)?;
     if request.ready.is_none() && !options.nonempty {
         warn_if_not_empty(&mountpoint, &dir);
     }
@@ -332,8 +332,10 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
 /// Creates the volume folder if it does not exist; otherwise applies backends and local store options.
 fn prepare(
     dir: &Path,
-    (request, options): (&Mount, &Options),
-    (sharing, start): (&Sharing, &StartOptions),
+    request: &Mount,
+    options: &Options,
+    sharing: &Sharing,
+    start: &StartOptions,
 ) -> Result<()> {
     if request.ready.is_some() {
         return Ok(());
@@ -347,7 +349,7 @@ fn prepare(
     let prepare_own = |backends: &[String], local| prepare_volume(dir, backends, local, start);
     match sharing {
         Sharing::None => prepare_own(&request.backends, change)?,
-        _ => prepare_shared(dir, (request, options), (sharing, start), prepare_own)?,
+        _ => prepare_shared(dir, request, options, sharing, start, prepare_own)?,
     }
     if exists && change != LocalChange::default() {
         let config = Settings::load(dir).map_err(usage)?;

@@ -122,8 +122,10 @@ pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> 
 /// `prepare_volume` prepares the volume of a cluster's first node, with these local store options.
 pub(super) fn prepare_shared(
     dir: &Path,
-    (request, options): (&Mount, &Options),
-    (sharing, start): (&Sharing, &StartOptions),
+    request: &Mount,
+    options: &Options,
+    sharing: &Sharing,
+    start: &StartOptions,
     prepare_volume: impl FnOnce(&[String], LocalChange) -> Result<()>,
 ) -> Result<()> {
     let unlock = UnlockOptions::default();

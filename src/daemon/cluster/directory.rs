@@ -237,7 +237,8 @@ impl Directory {
     pub async fn set_member(
         &self,
         view: &View,
-        (id, member): (&str, &Member),
+        id: &str,
+        member: &Member,
         lease: i64,
     ) -> Result<bool, EtcdError> {
         let name = format!("members/{id}");

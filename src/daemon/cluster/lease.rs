@@ -80,7 +80,7 @@ impl Node {
         }
         let requested = Instant::now();
         let lease = directory.etcd.grant(self.options.url.lease).await?;
-        if !directory.set_member(&view, (&self.id, &member), lease).await? {
+        if !directory.set_member(&view, &self.id, &member, lease).await? {
             return Err(busy("another node has just taken this name"));
         }
         *self.lease.lock() = Some(self.lease_from(lease, requested));
@@ -106,7 +106,7 @@ impl Node {
         let view = self.view();
         let member = self.member()?;
         if view.members.get(&self.id) != Some(&member) && !self.has_left() {
-            self.directory.set_member(&view, (&self.id, &member), lease).await?;
+            self.directory.set_member(&view, &self.id, &member, lease).await?;
         }
         Ok(())
     }

@@ -252,7 +252,7 @@ impl Reader for EmbeddedTransaction<'_> {
         }
         self.reads.lock().ranges.push((start.into(), end.into()));
         let lower = |visit: &mut Visit<'_>| self.view.scan(start, end, visit);
-        scan_over((|| &self.writes, LATEST), (start, end), lower, visit)
+        scan_over(|| &self.writes, LATEST, (start, end), lower, visit)
     }
 }
 

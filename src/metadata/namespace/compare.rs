@@ -117,8 +117,10 @@ pub(crate) struct Comparison<'v> {
 impl<'v> Comparison<'v> {
     /// Starts at an inode of each view, of which one may be absent.
     pub fn new(
-        (old, old_top): (&'v TreeView<'v>, Option<Ino>),
-        (new, new_top): (&'v TreeView<'v>, Option<Ino>),
+        old: &'v TreeView<'v>,
+        old_top: Option<Ino>,
+        new: &'v TreeView<'v>,
+        new_top: Option<Ino>,
     ) -> Result<Self> {
         let first = Pair {
             old: old_top.map(|ino| TreeNode::load(old, ino)).transpose()?,

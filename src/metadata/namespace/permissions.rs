@@ -29,12 +29,7 @@ impl Principal {
     pub const SEARCH: u32 = 0o1;
 
     /// Returns whether the inode itself grants all of `wanted`. Its ancestors are not examined.
-    pub fn may(
-        &self,
-        tree: &Tree,
-        (ino, record): (Ino, &InodeRecord),
-        wanted: u32,
-    ) -> Result<bool> {
+    pub fn may(&self, tree: &Tree, ino: Ino, record: &InodeRecord, wanted: u32) -> Result<bool> {
         Ok(match self {
             Self::Owner => true,
             Self::Anyone => tree.access_list(ino, record)?.allows_anyone(wanted),
@@ -87,7 +82,7 @@ impl TreeCheck {
                 // Whoever can search a directory can read the symlinks in it.
                 _ => continue,
             };
-            if !principal.may(tree, (ino, &record), wanted)? {
+            if !principal.may(tree, ino, &record, wanted)? {
                 return Ok(Some(false));
             }
             if record.kind == FileKind::Directory {
@@ -146,7 +141,7 @@ impl Tree {
                 // An owner without an account is in no group.
                 let owner = User::find(&copy.uid.to_string())
                     .unwrap_or_else(|_| Arc::new(User { uid: copy.uid, groups: Vec::new() }));
-                if !Principal::User(owner).may(self, (at, &ancestor), Principal::SEARCH)? {
+                if !Principal::User(owner).may(self, at, &ancestor, Principal::SEARCH)? {
                     copy.mode &= !0o700;
                 }
             }

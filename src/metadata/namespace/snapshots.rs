@@ -83,7 +83,7 @@ fn hidden(name: &Name) -> Result<Name> {
 }
 
 /// Renames an entry of the snapshots directory, keeping its cookie.
-fn rename(tx: &mut Tx<'_>, (from, to): (&Name, &Name), now: Timestamp) -> Result<()> {
+fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()> {
     let folder = Ino::SNAPSHOTS;
     let mut directory = tx.directory(folder)?;
     let dentry: DentryRecord = tx.get(&dentry_key(folder, from))?.ok_or(MetadataError::NotFound)?;
@@ -189,7 +189,7 @@ impl SnapshotTrees {
                 tx.inner.put(&key, &text);
                 tx.marked.push(key);
                 tx.put_inode(copied, &InodeRecord { has_xattrs: true, ..inode });
-                rename(tx, (&hidden, name), now)
+                rename(tx, &hidden, name, now)
             })?;
             Ok(note)
         });
@@ -211,7 +211,7 @@ impl SnapshotTrees {
             return Err(MetadataError::NotFound);
         }
         let hidden = hidden(name)?;
-        self.db.run(|tx| rename(tx, (name, &hidden), now))?;
+        self.db.run(|tx| rename(tx, name, &hidden, now))?;
         self.clear_unfinished()
     }
 

@@ -181,7 +181,8 @@ fn interrupted_upgrade_restarts() {
 fn listed(
     tree: &Namespace,
     order: &PinOrder,
-    (limit, most): (usize, usize),
+    limit: usize,
+    most: usize,
     wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
 ) -> Vec<Cid> {
     let mut after = None;
@@ -205,9 +206,9 @@ fn listing_is_independent_of_page_size() {
         sample(tree);
         let root = |text: &str| cid::of_raw(text.as_bytes());
         let of = |order: &PinOrder| {
-            let whole = listed(tree, order, (100, 100), &mut |_, _| true);
-            for pages in [(1, 1), (1, 100), (2, 3), (100, 1)] {
-                assert_eq!(listed(tree, order, pages, &mut |_, _| true), whole, "{order:?}");
+            let whole = listed(tree, order, 100, 100, &mut |_, _| true);
+            for (limit, most) in [(1, 1), (1, 100), (2, 3), (100, 1)] {
+                assert_eq!(listed(tree, order, limit, most, &mut |_, _| true), whole, "{order:?}");
             }
             whole
         };
@@ -280,7 +281,7 @@ fn queue_is_ordered_by_verified_copies_then_age() {
             };
             roots.push(add(tree, &n.to_string(), record, true).1);
         }
-        let waiting = |tree: &Namespace| listed(tree, &PinOrder::Waiting, (9, 9), &mut |_, _| true);
+        let waiting = |tree: &Namespace| listed(tree, &PinOrder::Waiting, 9, 9, &mut |_, _| true);
         // `since` is the commit time, not the file's mtime.
         assert_eq!(tree.queue_row(&roots[0]).unwrap().unwrap().since.seconds, 99);
         assert_eq!(waiting(tree), [roots[3], roots[2], roots[1], roots[0]]);
@@ -392,7 +393,7 @@ fn page_respects_scan_limit() {
         assert_eq!((found.pins.len(), found.examined), (0, 50));
         assert!(found.next.is_some());
         let mut wanted = |root: &Cid, _: &ContentRecord| *root == rare;
-        assert_eq!(listed(tree, &PinOrder::all(), (100, 50), &mut wanted), [rare]);
+        assert_eq!(listed(tree, &PinOrder::all(), 100, 50, &mut wanted), [rare]);
         // A CID range examines only the rows in that range.
         let bytes = rare.to_bytes();
         let order = PinOrder::ByCid(bytes[..6].to_vec(), keys::end_of(&bytes[..6]));

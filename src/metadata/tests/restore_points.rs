@@ -17,7 +17,7 @@ use crate::types::{Cid, FileKind, Ino, cid};
 type Listing = BTreeMap<String, (u32, Option<Cid>, Vec<(Vec<u8>, Vec<u8>)>)>;
 
 fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
-    let mut walk = Comparison::new((view, Some(top)), (view, None)).unwrap();
+    let mut walk = Comparison::new(view, Some(top), view, None).unwrap();
     let mut all = Listing::new();
     while let Some(step) = walk.step().unwrap() {
         let Compared::Entry(pair) = step else { continue };

@@ -36,9 +36,10 @@ pub(super) fn car(
 ) -> Response {
     let (send, receive) = mpsc::channel::<Result<Bytes, BackendError>>(BUFFERED_CHUNKS);
     let source = Arc::clone(source);
+    let (scope, bytes, dups) = wanted;
     tokio::spawn(async move {
         let _all = source.hold();
-        if let Err(error) = write(&*source, root, path, wanted, &send).await {
+        if let Err(error) = write(&*source, root, path, scope, bytes, dups, &send).await {
             tracing::debug!(%error, %root, "cannot stream the CAR; aborting the response");
             // The client may have disconnected.
             drop(send.send(Err(error)).await);
@@ -55,7 +56,9 @@ async fn write(
     source: &dyn Source,
     root: WideCid,
     path: Resolved,
-    (scope, bytes, dups): (Scope, Option<Range<u64>>, bool),
+    scope: Scope,
+    bytes: Option<Range<u64>>,
+    dups: bool,
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
     let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");

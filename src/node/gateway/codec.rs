@@ -44,13 +44,13 @@ pub(super) fn respond(
     if is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
-    let mut response = ranged_response(headers, (data.len() as u64, &tag), |range| {
+    let mut response = ranged_response(headers, data.len() as u64, &tag, |range| {
         Body::from(data.slice(range.start as usize..range.end as usize))
     });
     if response.status().is_success() {
         let extension = encoding.name.trim_start_matches("dag-");
         let file = format!("{id}.{extension}");
-        set_block_headers(&mut response, &file, (encoding.media_type, &tag))?;
+        set_block_headers(&mut response, &file, encoding.media_type, &tag)?;
         response
             .headers_mut()
             .insert(CONTENT_DISPOSITION, disposition(extension != "json", &file)?);

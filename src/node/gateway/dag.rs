@@ -58,10 +58,9 @@ pub(super) async fn resolve(
     };
     let mut path = Resolved { cid, data, parents: Vec::new(), roots: vec![cid] };
     while let Some(name) = names.first() {
-        let here = (path.cid, path.data.clone());
-        path.parents.push(here.clone());
+        path.parents.push((path.cid, path.data.clone()));
         let end = if path.cid.codec() == cid::DAG_PB {
-            let found = entry(source, here, name, &mut path.parents).await?;
+            let found = entry(source, path.cid, path.data.clone(), name, &mut path.parents).await?;
             found.map_or(PathEnd::Missing, |found| PathEnd::Link(found, 1))
         } else {
             ipld::follow(&path.cid, &path.data, names)
@@ -88,7 +87,8 @@ fn not_found(name: &str) -> BackendError {
 /// are appended to `chain`.
 pub(super) async fn entry(
     source: &dyn Source,
-    (mut id, mut data): (Cid, Bytes),
+    mut id: Cid,
+    mut data: Bytes,
     name: &str,
     chain: &mut Vec<(Cid, Bytes)>,
 ) -> Result<Option<Cid>, BackendError> {

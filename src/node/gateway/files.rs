@@ -106,7 +106,9 @@ pub(super) async fn get(
             &gateway.source,
             root.into(),
             &[],
-            (form, scope, wants_dups(&query, &headers)),
+            form,
+            scope,
+            wants_dups(&query, &headers),
             &headers,
         )
         .await;
@@ -142,10 +144,10 @@ pub(super) async fn get(
     // The file may have changed between the lookup and the read.
     let small = small.filter(|data| data.len() as u64 == len);
     let mut response = if let Some(data) = small {
-        ranged_response(&headers, (len, &tag), |_| data.into())
+        ranged_response(&headers, len, &tag, |_| data.into())
     } else {
         let opened = run_blocking(move || tree.open(&found)).await?;
-        ranged_response(&headers, (len, &tag), |range| body_of(pieces(opened, range)))
+        ranged_response(&headers, len, &tag, |range| body_of(pieces(opened, range)))
     };
     if response.status().is_success() {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();

@@ -59,7 +59,8 @@ pub(crate) fn disposition_text(is_attachment: bool, file: &str) -> String {
 pub(super) fn set_block_headers(
     response: &mut Response,
     file: &str,
-    (kind, tag): (&'static str, &str),
+    kind: &'static str,
+    tag: &str,
 ) -> Result<(), HttpError> {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -95,7 +96,8 @@ pub(super) fn requested_range(
 /// bytes.
 pub(super) fn ranged_response(
     headers: &HeaderMap,
-    (len, tag): (u64, &str),
+    len: u64,
+    tag: &str,
     body: impl FnOnce(Range<u64>) -> Body,
 ) -> Response {
     let (range, status) = match requested_range(headers, len, tag) {

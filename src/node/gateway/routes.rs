@@ -63,7 +63,7 @@ async fn by_cid(
         };
         if matches!(form, ResponseFormat::Raw | ResponseFormat::Car) {
             let dups = wants_dups(&query, &headers);
-            return dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await;
+            return dag(&source, root, &names, form, scope(&query)?, dups, &headers).await;
         }
         let resolved = resolve(&*source, root, &names).await?;
         let roots = resolved.roots.clone();
@@ -74,7 +74,7 @@ async fn by_cid(
             ResponseFormat::Codec(encoding) if !is_unixfs || encoding.name.starts_with("dag-") => {
                 codec::respond(resolved, Some(encoding), &headers)
             }
-            _ if is_unixfs => unixfs::respond(&source, resolved, (&path, filename), &headers).await,
+            _ if is_unixfs => unixfs::respond(&source, resolved, &path, filename, &headers).await,
             _ => codec::respond(resolved, None, &headers),
         };
         Ok((response?, roots))

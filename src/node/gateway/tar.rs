@@ -142,6 +142,6 @@ pub(super) fn respond(
         }
     });
     let mut response = body_of(receive).into_response();
-    set_block_headers(&mut response, &format!("{id}.tar"), (TAR, &tag))?;
+    set_block_headers(&mut response, &format!("{id}.tar"), TAR, &tag)?;
     Ok(response)
 }

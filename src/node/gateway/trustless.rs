@@ -25,7 +25,9 @@ pub(super) async fn dag(
     source: &Arc<dyn Source>,
     root: WideCid,
     names: &[&str],
-    (form, (mut scope, part), dups): (ResponseFormat, (Scope, Option<EntityBytes>), bool),
+    form: ResponseFormat,
+    (mut scope, part): (Scope, Option<EntityBytes>),
+    dups: bool,
     headers: &HeaderMap,
 ) -> Result<(Response, Vec<Cid>), HttpError> {
     let not_modified = |tag: &str| (StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response();
@@ -41,7 +43,7 @@ pub(super) async fn dag(
             return Ok((not_modified(&tag), roots));
         }
         let mut response = raw(&**source, &id, headers, &tag).await?;
-        set_block_headers(&mut response, &format!("{id}.bin"), (RAW, &tag))?;
+        set_block_headers(&mut response, &format!("{id}.bin"), RAW, &tag)?;
         return Ok((response, roots));
     }
     // The entity tag is weak because different CARs can encode the same DAG.
@@ -74,7 +76,7 @@ pub(super) async fn dag(
     } else {
         "application/vnd.ipld.car; version=1; order=dfs; dups=n"
     };
-    set_block_headers(&mut response, &format!("{id}.car"), (kind, &tag))?;
+    set_block_headers(&mut response, &format!("{id}.car"), kind, &tag)?;
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
     Ok((response, roots))
 }
@@ -105,5 +107,5 @@ async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> H
         Ok(None) => block(source, id).await?,
         Err(refused) => return Ok(refused),
     };
-    Ok(ranged_response(headers, (len, tag), |_| Body::from(part)))
+    Ok(ranged_response(headers, len, tag, |_| Body::from(part)))
 }

@@ -34,7 +34,8 @@ const INDEX: &str = "index.html";
 pub(super) async fn respond(
     source: &Arc<dyn Source>,
     Resolved { cid: id, data, .. }: Resolved,
-    (path, filename): (&str, Option<&str>),
+    path: &str,
+    filename: Option<&str>,
     headers: &HeaderMap,
 ) -> HttpResult {
     let mut name = filename.or(path.rsplit('/').next()).unwrap_or_default();
@@ -44,7 +45,7 @@ pub(super) async fn respond(
             // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
         }
-        let Some(index) = entry(&**source, (id, data), INDEX, &mut Vec::new()).await? else {
+        let Some(index) = entry(&**source, id, data, INDEX, &mut Vec::new()).await? else {
             let form = if wants_json(headers) { "json" } else { "html" };
             let tag = format!("\"DirIndex-{form}1_CID-{id}\"");
             if is_not_modified(headers, &tag, None) {
@@ -69,7 +70,7 @@ pub(super) async fn respond(
         Node::Directory { .. } | Node::Shard { .. } => return Err(HttpError::from(nothing())),
     };
     let source = Arc::clone(source);
-    let mut response = ranged_response(headers, (len, &tag), |range| {
+    let mut response = ranged_response(headers, len, &tag, |range| {
         let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
         tokio::spawn(async move {
             let _all = source.hold();

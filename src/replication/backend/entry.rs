@@ -117,7 +117,8 @@ impl Entry {
     pub fn take(
         &mut self,
         backend: Result<Arc<dyn Backend>, BackendError>,
-        (backend_table, locked): (&Arc<RwLock<BackendTable>>, &mut BackendTable),
+        backend_table: &Arc<RwLock<BackendTable>>,
+        locked: &mut BackendTable,
         now: Timestamp,
     ) {
         match backend {

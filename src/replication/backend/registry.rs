@@ -299,7 +299,7 @@ impl Registry {
         let mut entries = self.entries.write();
         let mut backend_table = self.backend_table.write();
         backend_table.add(id.clone(), spec.url.clone(), spec.settings(), record, now);
-        entry.take(backend, (&self.backend_table, &mut *backend_table), now);
+        entry.take(backend, &self.backend_table, &mut backend_table, now);
         entries.insert(id, entry);
         self.activity.note();
     }
@@ -321,7 +321,7 @@ impl Registry {
         backend_table.set_settings(&spec.id, spec.url.clone(), spec.settings());
         entry.spec = spec;
         self.activity.note();
-        entry.take(backend, (&self.backend_table, &mut *backend_table), now);
+        entry.take(backend, &self.backend_table, &mut backend_table, now);
     }
 
     /// Replaces a backend's handle, and keeps its URL. Without a new handle, a probe opens one.
@@ -337,11 +337,7 @@ impl Registry {
         entry.paced = None;
 
         self.activity.note();
-        entry.take(
-            backend,
-            (&self.backend_table, &mut *self.backend_table.write()),
-            self.clock.now(),
-        );
+        entry.take(backend, &self.backend_table, &mut self.backend_table.write(), self.clock.now());
     }
 
     /// Applies the upload limits that the timetables set now. Returns whether one has changed.
@@ -697,7 +693,8 @@ impl Registry {
         entry.ejection = Some(Arc::new(ejection));
         entry.take(
             Err(Ejection::error()),
-            (&self.backend_table, &mut *self.backend_table.write()),
+            &self.backend_table,
+            &mut self.backend_table.write(),
             self.clock.now(),
         );
         drop(entries);

@@ -585,12 +585,13 @@ impl Checkpointer {
             let number = state.begun;
             let previous = state.manifest.clone();
             let need_base = base || self.needs_base(&state);
-            let policies = (state.policy.clone(), state.definitions.clone());
+            let policy = state.policy.clone();
+            let definitions = state.definitions.clone();
             let newest = previous.as_ref().map_or(0, |manifest| manifest.sequence);
             let sequence = newest.max(state.floor) + 1;
             let local_syncs = self.local_syncs.load(Ordering::Acquire);
             drop(state);
-            let result = self.write(previous.as_deref(), need_base, sequence, policies);
+            let result = self.write(previous.as_deref(), need_base, sequence, policy, definitions);
             state = self.state.lock();
             state.running = false;
             self.notify();

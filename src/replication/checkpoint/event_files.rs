@@ -160,7 +160,7 @@ pub fn recover_events(
     });
     for (name, root) in names {
         let Some(file) = file_of(&manifest.volume, &name) else { continue };
-        match download(&source, &root, (dir, &file)) {
+        match download(&source, &root, dir, &file) {
             Ok(()) => sealed = sealed.max(file.last.saturating_add(1)),
             Err(error) => {
                 tracing::warn!(name, %error, "cannot download an event file; skipping it");
@@ -209,7 +209,7 @@ pub fn repair_event_file(
         let source = Source { backend: &backend, bridge };
         let found = source.call(backend.names(&name_of(volume, file)));
         let downloaded = found.and_then(|names| match names.first() {
-            Some((_, root)) => download(&source, root, (dir, file)),
+            Some((_, root)) => download(&source, root, dir, file),
             None => Err(missing(file)),
         });
         match downloaded {
@@ -225,7 +225,7 @@ fn missing(file: &EventFile) -> ReplicationError {
     BackendError::new(ErrorKind::NotFound, text).into()
 }
 
-fn download(source: &Source<'_>, root: &Cid, (dir, file): (&Path, &EventFile)) -> Result<()> {
+fn download(source: &Source<'_>, root: &Cid, dir: &Path, file: &EventFile) -> Result<()> {
     let path = dir.join(file.name());
     let temporary = path.with_extension("parquet.tmp");
     source.whole_file(root, &temporary)?;

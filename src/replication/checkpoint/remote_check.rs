@@ -64,8 +64,10 @@ impl RemoteChecks {
     pub fn is_lost(
         &self,
         id: &BackendId,
-        (registry, bridge): (&Registry, &Bridge),
-        (manifest, manifest_cid): (&Manifest, &Cid),
+        registry: &Registry,
+        bridge: &Bridge,
+        manifest: &Manifest,
+        manifest_cid: &Cid,
         now: Timestamp,
     ) -> bool {
         let Some(backend) = registry.get(id) else {

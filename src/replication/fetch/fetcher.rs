@@ -524,7 +524,7 @@ impl Fetcher {
         let ReadSource { id, backend, .. } = place;
         async move {
             let cid = block.cid;
-            match replace(&bridge, (&id, &backend), fence, &block).await {
+            match replace(&bridge, &id, &backend, fence, &block).await {
                 Ok(RepairOutcome::Replaced) => {
                     telemetry::metrics().replication_repairs.inc();
                     tracing::warn!(backend = %id, %cid, "replaced a corrupt block");
@@ -577,7 +577,8 @@ async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
 /// a deletion.
 async fn replace(
     bridge: &Bridge,
-    (id, backend): (&BackendId, &Arc<dyn Backend>),
+    id: &BackendId,
+    backend: &Arc<dyn Backend>,
     fence: Option<Arc<Ownership>>,
     block: &Block,
 ) -> Result<RepairOutcome> {

@@ -359,7 +359,7 @@ impl Follower {
                 update.rows.add_journaled(decode_rows(&rows)?);
             }
             update.notes.push((Note::Following, json(&record)?));
-            self.apply(tail, poll.reader, &update, (newer.as_ref(), record))?;
+            self.apply(tail, poll.reader, &update, newer.as_ref(), record)?;
         }
         let stream = head.manifest.writer.stream();
         let checkpoint = head.manifest.sequence;
@@ -473,7 +473,8 @@ impl Follower {
         tail: &mut Tail,
         reader: Option<&dyn TreeReader>,
         update: &TreeUpdate<'_>,
-        (newer, record): (Option<&Head>, u64),
+        newer: Option<&Head>,
+        record: u64,
     ) -> Result<()> {
         let namespace = &self.namespace;
         // The rows that are dirty now are in the new checkpoint, or the update marks them again.

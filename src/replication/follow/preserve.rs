@@ -60,7 +60,8 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
 
 /// Returns how the newest state on the backends relates to a tree whose files are all committed.
 pub(crate) fn standing(
-    (namespace, history): (&Namespace, &LocalHistory),
+    namespace: &Namespace,
+    history: &LocalHistory,
     survey: &mut Survey,
 ) -> Result<Relation> {
     let best = survey.heads().into_iter().next().filter(|_| !survey.is_within(history));

@@ -51,7 +51,7 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
         if tasks.is_empty() {
             continue;
         }
-        let outcomes = executor::send(shared, (id, down), &tasks, false);
+        let outcomes = executor::send(shared, id, down, &tasks, false);
         shared.record(id, &outcomes)?;
 
         for (root, outcome) in &outcomes {

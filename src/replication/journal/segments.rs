@@ -122,7 +122,8 @@ pub(crate) fn last_record(
 /// session owns the backend. It runs after each listing, so no later owner's stream is fenced.
 pub(crate) fn fence_others(
     source: &Source<'_>,
-    (volume, own): (VolumeId, Option<WriterId>),
+    volume: VolumeId,
+    own: Option<WriterId>,
     verify: &dyn Fn() -> Result<()>,
 ) -> Result<Vec<Segment>> {
     let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };

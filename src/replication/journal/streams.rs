@@ -193,7 +193,8 @@ impl Streams {
     pub(super) fn push(
         &self,
         target: &Target,
-        (header, record): (&Header, &Bytes),
+        header: &Header,
+        record: &Bytes,
         start: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<()> {
         let mut all = self.all.lock();
@@ -298,7 +299,8 @@ impl Streams {
     /// missing or has the wrong length. Must not run concurrently with [`Self::trim`].
     pub fn audit(
         &self,
-        (id, own): (&BackendId, WriterId),
+        id: &BackendId,
+        own: WriterId,
         list: impl FnOnce() -> Result<Vec<Segment>>,
     ) -> Result<Vec<Segment>> {
         let run = self.all.lock().get(id).and_then(|stream| Some(stream.active.as_ref()?.run));

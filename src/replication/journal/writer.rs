@@ -315,7 +315,8 @@ impl Journal {
     /// `chain`, or else begins at the committed content.
     pub fn add_patch(
         &self,
-        (ino, inode): (Ino, &InodeRecord),
+        ino: Ino,
+        inode: &InodeRecord,
         chain: Option<Chain>,
         edit: Edit,
         data: &[u8],
@@ -402,7 +403,7 @@ impl Journal {
         let record = header.encode(&capture.rows, &data)?;
         self.shared.registry.activity().note();
         for target in targets {
-            streams.push(target, (&header, &record), || self.start_appender(&target.id))?;
+            streams.push(target, &header, &record, || self.start_appender(&target.id))?;
         }
         streams.notify();
         if let Some(peers) = self.workers().filter(|_| !targets.is_empty()) {

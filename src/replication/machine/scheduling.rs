@@ -367,7 +367,7 @@ impl Machine {
             let row = self.namespace.queue_row(root)?;
             let mut record_after = record.clone();
             let mut row_after = row.clone();
-            self.settle_by(verdict, root, (&mut record_after, &mut row_after), &moment, None);
+            self.settle_by(verdict, root, &mut record_after, &mut row_after, &moment, None);
             if record_after != *record || row_after != row {
                 changed.push(*root);
             }
@@ -514,14 +514,15 @@ impl Machine {
         tried: Option<Attempt<'_>>,
     ) {
         let verdict = self.plan(root, record, moment);
-        self.settle_by(verdict, root, (record, row), moment, tried);
+        self.settle_by(verdict, root, record, row, moment, tried);
     }
 
     fn settle_by(
         &self,
         verdict: Verdict,
         root: &Cid,
-        (record, row): (&mut ContentRecord, &mut Option<QueueRecord>),
+        record: &mut ContentRecord,
+        row: &mut Option<QueueRecord>,
         moment: &Moment<'_>,
         tried: Option<Attempt<'_>>,
     ) {

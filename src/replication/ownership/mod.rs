@@ -342,7 +342,8 @@ impl Ownership {
         source: &Source<'_>,
         claim: &Claim,
         own_sessions: &[String],
-        (shutdown, waiting): (&Shutdown, &dyn Fn(&OwnerRecord, Duration)),
+        shutdown: &Shutdown,
+        waiting: &dyn Fn(&OwnerRecord, Duration),
     ) -> Result<Option<OwnerRecord>> {
         if self.take_over
             || claim.session == self.session

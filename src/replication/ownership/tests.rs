@@ -44,8 +44,10 @@ impl Fixture {
     /// Returns the live owner's directory. `pinged` runs once the contender has decided to ping.
     fn owner(&self, contender: &Ownership, own: &[String], pinged: &dyn Fn()) -> Option<String> {
         let claims = self.claims();
-        let wait = (&Shutdown::default(), &(|_: &OwnerRecord, _| pinged()) as &dyn Fn(&_, _));
-        let owner = contender.live_owner(&self.source(), claims.highest().unwrap(), own, wait);
+        let claim = claims.highest().unwrap();
+        let waiting = |_: &OwnerRecord, _| pinged();
+        let owner =
+            contender.live_owner(&self.source(), claim, own, &Shutdown::default(), &waiting);
         owner.unwrap().map(|record| record.folder)
     }
 }

@@ -248,7 +248,7 @@ pub(crate) fn load_newest(
         match tip.download_essentials(&survey.sources_of(&head), checkpoints) {
             Ok(()) => {
                 failpoint::reach("recover.fetched");
-                let mut loaded = load_head(&tip, (namespace, checkpoints), false)?;
+                let mut loaded = load_head(&tip, namespace, checkpoints, false)?;
                 loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
                 loaded.has_lost_checkpoint = newest_damaged > tip.manifest.sequence;
                 loaded.recovered.skipped.extend(unread);
@@ -288,7 +288,8 @@ pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>> {
 /// directory wrote the head, so its records of local replicas are kept.
 pub(crate) fn load_head(
     head: &Head,
-    (namespace, checkpoints): (&Namespace, &Path),
+    namespace: &Namespace,
+    checkpoints: &Path,
     own: bool,
 ) -> Result<Loaded> {
     let manifest = Manifest::clone(&head.manifest);

@@ -79,7 +79,7 @@ pub(crate) fn rewind_to_chains(
             if has_better_copy || patches.of(chain.id).is_empty() {
                 continue;
             }
-            let rewound = unseal(&namespace.catalog, &namespace.chains, (ino, &inode), &chain)?;
+            let rewound = unseal(&namespace.catalog, &namespace.chains, ino, &inode, &chain)?;
             let Some(rewound) = rewound else { continue };
             chain = rewound;
         }
@@ -99,7 +99,8 @@ pub(crate) fn rewind_to_chains(
 pub(crate) fn unseal(
     catalog: &Catalog,
     chains: &Chains,
-    (ino, inode): (Ino, &InodeRecord),
+    ino: Ino,
+    inode: &InodeRecord,
     sealed: &Chain,
 ) -> Result<Option<Chain>, MetadataError> {
     // The chain comes first. One that is sealed over a replicated content would be released.

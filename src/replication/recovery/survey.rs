@@ -296,8 +296,13 @@ impl Survey {
     ) -> Result<Takeover> {
         let claims = self.writable_claims();
         let check = |(one, claim): &(&Surveyed, &Claim)| {
-            let wait = (&Shutdown::default(), waiting as &dyn Fn(&_, _));
-            ownership.live_owner(&self.source(one), claim, own_sessions, wait)
+            ownership.live_owner(
+                &self.source(one),
+                claim,
+                own_sessions,
+                &Shutdown::default(),
+                waiting,
+            )
         };
         let mut dead = Vec::new();
         for ((one, claim), owner) in claims.iter().zip(in_parallel(&claims, check)) {
@@ -352,7 +357,7 @@ impl Survey {
         let claims = ownership.claim(&one.id, &source, &one.claims)?;
 
         let verify = || ownership.verify(&one.id, &source).map(drop);
-        let fence = || segments::fence_others(&source, (self.volume, None), &verify);
+        let fence = || segments::fence_others(&source, self.volume, None, &verify);
         let (fenced, removed) = side_by_side(fence, || ownership.remove_lower(&source, &claims))?;
         fenced.and(removed)
     }

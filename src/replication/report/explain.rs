@@ -166,7 +166,8 @@ impl Replicator {
             wait: wait(
                 &LevelProgress::of(record, policy, &places),
                 policy,
-                (record.is_some(), places.is_local_cache()),
+                record.is_some(),
+                places.is_local_cache(),
             ),
             status: record.map(|record| ReplicationStatus::of(record, row.as_ref(), is_queued)),
             copies: distinct.map(|have| (have, target)),
@@ -239,11 +240,7 @@ pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> 
     }
 }
 
-fn wait(
-    progress: &LevelProgress,
-    policy: &Policy,
-    (content, cache): (bool, bool),
-) -> ExplainedWait {
+fn wait(progress: &LevelProgress, policy: &Policy, content: bool, cache: bool) -> ExplainedWait {
     let LevelProgress { have, want, tier, .. } = progress;
     let level = policy.level.as_str();
     let of = tier.as_ref().map(|tier| format!(" in tier {tier}")).unwrap_or_default();

@@ -52,7 +52,8 @@ impl Replicator {
     pub(crate) fn sort_in_memory(
         &self,
         query: &PinQuery,
-        (by, limit): (&PinOrder, usize),
+        by: &PinOrder,
+        limit: usize,
         moment: &Moment<'_>,
     ) -> Result<Option<ShownPins>, ReplicationError> {
         let found = query.found_by();

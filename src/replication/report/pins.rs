@@ -512,7 +512,7 @@ impl Replicator {
         let limit = query.limit.clamp(1, MAX_PAGE_LEN);
         let mut planned = 0;
         if query.sort.is_some()
-            && let Some(few) = self.sort_in_memory(query, (&order, limit), &moment)?
+            && let Some(few) = self.sort_in_memory(query, &order, limit, &moment)?
         {
             return Ok(few);
         }

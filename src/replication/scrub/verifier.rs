@@ -152,7 +152,7 @@ fn verify_slice(
             } else {
                 // The backend is unreachable. Its replicas are verified when it returns.
                 let Some(backend) = shared.registry.get(&id) else { break };
-                let Some(looked) = verify_remote(shared, (&id, &backend), root)? else {
+                let Some(looked) = verify_remote(shared, &id, &backend, root)? else {
                     // Requeue these directly: a backend may fail every second, too often for a full
                     // scan.
                     shared.machine.look_again(&id, of_one[n..].iter().map(|(_, root)| root));
@@ -184,7 +184,8 @@ type Verification = (Vec<(Cid, Outcome)>, u64);
 /// Verifies a replica on a backend. Returns `None` if the backend call fails.
 fn verify_remote(
     shared: &Shared,
-    (id, backend): (&BackendId, &Arc<dyn Backend>),
+    id: &BackendId,
+    backend: &Arc<dyn Backend>,
     root: &Cid,
 ) -> Result<Option<Verification>> {
     let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };

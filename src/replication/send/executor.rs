@@ -112,9 +112,9 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
             Job::Send | Job::Repair if id.is_local() => fetch_local(shared, &tasks),
             job => match shared.registry.get_with_cancel(id) {
                 Some(place) if matches!(job, Job::Verify | Job::Audit) => {
-                    verify(shared, (id, &place.0, place.1), &tasks)
+                    verify(shared, id, &place.0, place.1, &tasks)
                 }
-                Some(place) => send(shared, (id, place.1), &tasks, is_express),
+                Some(place) => send(shared, id, place.1, &tasks, is_express),
                 None => Vec::new(),
             },
         };
@@ -167,7 +167,9 @@ fn done_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
 /// damaged replicas may together be complete.
 fn verify(
     shared: &Shared,
-    (id, backend, down): (&BackendId, &Arc<dyn Backend>, Cancel),
+    id: &BackendId,
+    backend: &Arc<dyn Backend>,
+    down: Cancel,
     tasks: &[Task],
 ) -> Vec<(Cid, Outcome)> {
     let calls = shared.calls.until(down.clone());
@@ -207,7 +209,7 @@ fn verify(
             && takes()
         {
             let repair_task = Task { job: Job::Repair, ..*task };
-            let mended = send(shared, (id, down.clone()), &[repair_task], false);
+            let mended = send(shared, id, down.clone(), &[repair_task], false);
             if let Some((_, stored @ Outcome::Stored(..))) = mended.into_iter().next() {
                 outcomes.push((task.root, stored));
                 continue;
@@ -363,7 +365,8 @@ fn are_skipped_verified(
 
 pub(in crate::replication) fn send(
     shared: &Shared,
-    (id, down): (&BackendId, Cancel),
+    id: &BackendId,
+    down: Cancel,
     tasks: &[Task],
     is_express: bool,
 ) -> Vec<(Cid, Outcome)> {
@@ -373,7 +376,7 @@ pub(in crate::replication) fn send(
     }
     let calls = shared.calls.until(down);
     let gate = shared.voter_space.gate(id);
-    let results = send_batch(shared, (id, &backend, &calls), gate.clone(), tasks);
+    let results = send_batch(shared, id, &backend, &calls, gate.clone(), tasks);
     let trusts_checksums =
         || shared.registry.spec_of(id).is_some_and(|spec| !spec.reads_everything_back());
     let is_verified = |root: &Cid, skipped| {
@@ -422,7 +425,9 @@ pub(in crate::replication) fn send(
 /// one pin, each is retried separately.
 fn send_batch(
     shared: &Shared,
-    (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &BackendCalls),
+    id: &BackendId,
+    backend: &Arc<dyn Backend>,
+    calls: &BackendCalls,
     gate: Option<SpaceGate>,
     tasks: &[Task],
 ) -> Vec<Result<Skipped, Failure>> {
@@ -450,7 +455,7 @@ fn send_batch(
         Some(gate) => Arc::new(Wrapped::new(Arc::clone(backend), gate)),
         None => Arc::clone(backend),
     };
-    let sender = || Sender::new(&gated, calls, &shared.fetcher, &below, (in_flight, batch_bytes));
+    let sender = || Sender::new(&gated, calls, &shared.fetcher, &below, in_flight, batch_bytes);
     let alone = |task: &Task| -> Result<Skipped, Failure> {
         let mut sender = sender();
         let result = match task.job {

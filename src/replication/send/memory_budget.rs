@@ -37,7 +37,7 @@ impl MemoryBudget {
 
     /// Returns the share of one worker, given `places` backends with `workers` each. For a `large`
     /// file it includes a loan, if one is available.
-    pub fn share(&self, (places, workers): (usize, usize), large: bool) -> Share<'_> {
+    pub fn share(&self, places: usize, workers: usize, large: bool) -> Share<'_> {
         let own = self.bytes / 2 / (places * workers).max(1);
         let wanted = if large { MAX_LOANS.div_ceil(places.max(1)) } else { 0 };
         let take = |free: usize| Some(free - free.min(wanted));
@@ -54,18 +54,18 @@ mod tests {
     #[test]
     fn shares_stay_within_budget_and_loans_return() {
         let room = MemoryBudget::new(48 << 20);
-        let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share((3, 4), true)).collect();
+        let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share(3, 4, true)).collect();
         let all: usize = shares.iter().map(|share| share.bytes).sum();
         assert_eq!(all, 48 << 20);
         let large: Vec<usize> = shares.iter().map(|share| share.bytes >> 20).collect();
         assert_eq!(large, [14, 14, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
         shares.remove(0);
-        assert_eq!(room.share((3, 4), false).bytes, 2 << 20, "small uploads do not borrow");
-        let again = room.share((3, 4), true);
+        assert_eq!(room.share(3, 4, false).bytes, 2 << 20, "small uploads do not borrow");
+        let again = room.share(3, 4, true);
         assert_eq!(again.bytes, 14 << 20);
         drop((again, shares));
         assert_eq!(room.free.load(Ordering::Acquire), MAX_LOANS);
-        let shares = [room.share((1, 4), true), room.share((1, 4), true)];
+        let shares = [room.share(1, 4, true), room.share(1, 4, true)];
         assert_eq!(
             shares.map(|share| share.bytes >> 20),
             [30, 6],

@@ -103,7 +103,8 @@ impl<'s> Sender<'s> {
         calls: &'s BackendCalls,
         fetcher: &'s Arc<Fetcher>,
         below: &'s BackendNodes<'s>,
-        (max_in_flight, batch_bytes): (usize, usize),
+        max_in_flight: usize,
+        batch_bytes: usize,
     ) -> Self {
         // A backend with one object per block syncs each, so concurrency helps more than batch
         // size. A backend with packs or batches stores each put as a unit.

@@ -341,7 +341,8 @@ fn random_copy(random: &mut fastrand::Rng, id: &str, now: Timestamp) -> Option<C
 /// A simple reference implementation of the eviction rule.
 fn may_delete(
     copies: &[CopyRecord],
-    (min, target): (usize, usize),
+    min: usize,
+    target: usize,
     silent: &HashSet<BackendId>,
     lacking: &HashSet<BackendId>,
     now: Timestamp,
@@ -439,10 +440,10 @@ fn one_round(seed: u64) {
     let none = HashSet::new();
     let judged: HashMap<Cid, bool> = known
         .iter()
-        .map(|(root, limits)| {
+        .map(|(root, (min, target))| {
             let record = world.record(root);
             let lacking = lacking.get(root).unwrap_or(&none);
-            (*root, may_delete(&record.copies, *limits, &silent, lacking, now))
+            (*root, may_delete(&record.copies, *min, *target, &silent, lacking, now))
         })
         .collect();
     let evictor = evictor(&world);

@@ -107,7 +107,8 @@ impl Patcher {
         self.budget.account_dirty_bytes(state);
         failpoint::reach("journal.patch.staged");
         let chain = self.journal.add_patch(
-            (node.ino, state.record()),
+            node.ino,
+            state.record(),
             state.chain().cloned(),
             edit,
             &data,

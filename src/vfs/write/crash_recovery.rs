@@ -324,7 +324,7 @@ impl CrashRecovery {
         } else if let Some(sealed) = self.chains.get(ino)
             && sealed.is_sealed(&inode)
             && !patches.of(sealed.id).is_empty()
-            && let Some(chain) = unseal(&self.catalog, &self.chains, (ino, &inode), &sealed)?
+            && let Some(chain) = unseal(&self.catalog, &self.chains, ino, &inode, &sealed)?
         {
             self.discard_staged(&node, &mut state)?;
             unsealed = patches.settle(&self.chains, ino, &chain)?;

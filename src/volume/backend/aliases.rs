@@ -69,7 +69,8 @@ async fn shows_writes_of(
 /// is deleted on the backend. All its copies become suspect, because garbage collection under one
 /// name may have deleted what the other counted on. A crash only repeats the merge.
 pub(crate) fn merge(
-    (dir, namespace): (&Path, &Namespace),
+    dir: &Path,
+    namespace: &Namespace,
     duplicate: &BackendId,
     keeper: &BackendId,
     now: Timestamp,

@@ -49,7 +49,7 @@ pub(crate) fn open_backend(
     mountpoint: Option<&Path>,
     create: bool,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
-    open_backend_with(spec, (volume, KeyStore::of_volume(volume)), mountpoint, create)
+    open_backend_with(spec, volume, KeyStore::of_volume(volume), mountpoint, create)
 }
 
 /// Opens a backend read-only, with the retries and the limits that a mount would give it.
@@ -58,14 +58,15 @@ pub(crate) fn open_reader(
     volume: &Path,
     keys: KeyStore,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
-    let opened = open_backend_with(&spec.read_only(), (volume, keys), None, false)?;
+    let opened = open_backend_with(&spec.read_only(), volume, keys, None, false)?;
     Ok(opened.map(|backend| wrap::for_spec(backend, READER_DEADLINE, spec)))
 }
 
 /// Like [`open_backend`], for a temporary folder that uses the keys of a volume.
 pub(crate) fn open_backend_with(
     spec: &BackendSpec,
-    (volume, keys): (&Path, KeyStore),
+    volume: &Path,
+    keys: KeyStore,
     mountpoint: Option<&Path>,
     create: bool,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {

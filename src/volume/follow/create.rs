@@ -36,7 +36,7 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
         let namespace = new_namespace(dir)?;
         let checkpoints = dir.join("checkpoints");
         head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
-        let loaded = load_head(&head, (&namespace, &checkpoints), false).map_err(failed)?.recovered;
+        let loaded = load_head(&head, &namespace, &checkpoints, false).map_err(failed)?.recovered;
         // A follower reads patches from its own copy of the journal.
         if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
         namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;

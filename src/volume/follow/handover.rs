@@ -128,8 +128,8 @@ impl Volume {
             return Ok(Standing::Current);
         }
         self.vfs.commit_all().map_err(failed)?;
-        let tree = (self.namespace.as_ref(), &self.checkpointer.history());
-        match standing(tree, &mut survey).map_err(failed)? {
+        let history = self.checkpointer.history();
+        match standing(&self.namespace, &history, &mut survey).map_err(failed)? {
             Relation::Known => Ok(Standing::Current),
             Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
             Relation::Diverged => {

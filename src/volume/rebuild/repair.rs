@@ -77,7 +77,7 @@ fn unrepairable(reason: impl std::fmt::Display) -> Error {
 /// Loads a checkpoint of the volume in `dir`, and applies the log of the damaged metadata to it.
 fn load(dir: &Path, stage: Stage, head: &Head) -> Result<(Stage, Redone), ReplicationError> {
     let checkpoints = dir.join("checkpoints");
-    load_head(head, (&stage.namespace, &checkpoints), true)?;
+    load_head(head, &stage.namespace, &checkpoints, true)?;
     load_checkpoint_events(&head.manifest, &checkpoints, 0, &stage.namespace)?;
 
     // A namespace caches rows, so none may be open while the log changes them.

@@ -32,7 +32,8 @@ pub(crate) fn needs_pass(state: &StateFile) -> bool {
 /// Does all the work that is possible now.
 pub(crate) fn pass(
     collector: &BackendCollector,
-    (id, state): (&BackendId, &StateFile),
+    id: &BackendId,
+    state: &StateFile,
     on_step: &mut dyn FnMut(),
 ) -> Result<(), ReplicationError> {
     collector.reencrypt(id, on_step)?;
@@ -67,7 +68,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
             }
             // `backend set encrypt=1` holds this lock until the unencrypted uploads have ended.
             drop(registry.arrange());
-            match pass(&collector, (&spec.id, &state_of(&spec)), &mut || ()) {
+            match pass(&collector, &spec.id, &state_of(&spec), &mut || ()) {
                 Ok(()) => drop(check.run(&spec.id)),
                 Err(ReplicationError::ShuttingDown) => return Next::Stop,
                 Err(error) => {

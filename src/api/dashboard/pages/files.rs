@@ -211,7 +211,7 @@ pub(crate) async fn upload(
     let path = path.unwrap_or_default();
     let to = path.strip_prefix(b"/").unwrap_or(&path);
     let expected = if replace { Expected::Whatever } else { Expected::Nothing };
-    match form(&view.provider, (to, &view.caller.access()), &expected, &headers, body).await {
+    match form(&view.provider, to, &view.caller.access(), &expected, &headers, body).await {
         Ok(_) => Ok(View::redirect(&listing_url(&path), &[])),
         Err(problem) if matches!(problem.code, ProblemCode::Busy | ProblemCode::Usage) => {
             let text = problem

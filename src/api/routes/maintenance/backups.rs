@@ -245,7 +245,7 @@ pub(crate) async fn operate(
         let success = is_sound(&result) && backups.iter().all(is_sound);
         Ok(Checked { success, result })
     };
-    change.submit_with(&provider, role, (description, request), check).await
+    change.submit_with(&provider, role, description, request, check).await
 }
 
 /// The backup of a backend.
@@ -277,7 +277,7 @@ pub(crate) async fn export(
         options: options(false, body.compress, body.include_metadata),
     };
     let check = |result: Created| Ok(Checked { success: result.unreadable.count == 0, result });
-    change.submit_with(&provider, Role::Admin, ("back up a backend", request), check).await
+    change.submit_with(&provider, Role::Admin, "back up a backend", request, check).await
 }
 
 /// The backup to restore, and its destination.
@@ -312,7 +312,7 @@ pub(crate) async fn import(
         backend: Some(backend),
     };
     let check = |result: ImportedBackup| Ok(Checked { success: result.damaged.count == 0, result });
-    change.submit_with(&provider, Role::Admin, ("restore a backup", request), check).await
+    change.submit_with(&provider, Role::Admin, "restore a backup", request, check).await
 }
 
 /// The target to list.
@@ -368,5 +368,5 @@ pub(crate) async fn verify(
     let target = target(body.backup_path, body.schedule, None)?;
     let request = VerifyBackups { target, fraction: fraction(body.sample.as_deref())? };
     let check = |result: Verified| Ok(Checked { success: result.is_sound(), result });
-    change.submit_with(&provider, Role::Operator, ("verify backups", request), check).await
+    change.submit_with(&provider, Role::Operator, "verify backups", request, check).await
 }

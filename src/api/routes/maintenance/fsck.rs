@@ -37,5 +37,5 @@ pub(crate) async fn check(
         return Err(usage("cannot repair a volume while it is being served")
             .hint("unmount the volume, then run `cairn fsck --repair`"));
     }
-    change.submit(&provider, Role::Operator, ("check the volume", Fsck { repair, deep })).await
+    change.submit(&provider, Role::Operator, "check the volume", Fsck { repair, deep }).await
 }

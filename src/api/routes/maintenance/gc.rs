@@ -80,5 +80,5 @@ pub(crate) async fn collect(
     let (role, what) =
         if run { (Role::Admin, "collect garbage") } else { (Role::Operator, "find garbage") };
     let request = CollectGarbage { id: backend, run, no_grace, abandon_whole: false, auth: None };
-    change.submit(&provider, role, (what, request)).await
+    change.submit(&provider, role, what, request).await
 }

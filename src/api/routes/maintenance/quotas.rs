@@ -62,7 +62,7 @@ pub(crate) async fn set(
     let bytes = size.map(|size| size.bytes("size")).transpose()?;
     let inodes = inodes.map(|count| within_int64("inodes", count)).transpose()?;
     let request = SetQuota { path: path.into_bytes(), bytes, inodes };
-    change.submit(&provider, Role::Admin, ("set a quota", request)).await
+    change.submit(&provider, Role::Admin, "set a quota", request).await
 }
 
 /// The directory whose quota is removed.
@@ -84,5 +84,5 @@ pub(crate) async fn remove(
     VolumePath(path): VolumePath,
 ) -> Result<Response, Problem> {
     let request = RemoveQuota { path: path.unwrap_or_default() };
-    change.submit(&provider, Role::Admin, ("remove a quota", request)).await
+    change.submit(&provider, Role::Admin, "remove a quota", request).await
 }

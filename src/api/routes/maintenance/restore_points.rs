@@ -73,5 +73,5 @@ pub(crate) async fn restore(
 ) -> Result<Response, Problem> {
     let request =
         RestorePath { path: path.into_bytes(), at, to: to.map(String::into_bytes), delete };
-    change.submit(&provider, Role::Admin, ("restore an earlier version", request)).await
+    change.submit(&provider, Role::Admin, "restore an earlier version", request).await
 }

@@ -36,7 +36,7 @@ pub(crate) async fn set(
         return Err(usage("name: it differs from the one in the URL"));
     }
     let request = SetSchedule { schedule, replace: true };
-    change.submit(&provider, Role::Admin, ("set a schedule", request)).await
+    change.submit(&provider, Role::Admin, "set a schedule", request).await
 }
 
 /// Delete a schedule, but not its snapshots or backups (admin).
@@ -46,7 +46,7 @@ pub(crate) async fn remove(
     change: ChangeRequest,
     PathParam(name): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("delete a schedule", RemoveSchedule { name })).await
+    change.submit(&provider, Role::Admin, "delete a schedule", RemoveSchedule { name }).await
 }
 
 /// Run a schedule now (operator).
@@ -56,5 +56,5 @@ pub(crate) async fn run(
     change: ChangeRequest,
     PathParam(name): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, ("run a schedule", RunSchedule { name })).await
+    change.submit(&provider, Role::Operator, "run a schedule", RunSchedule { name }).await
 }

@@ -42,7 +42,7 @@ pub(crate) async fn create(
     JsonBody(CreateSnapshotRequest { name, path }): JsonBody<CreateSnapshotRequest>,
 ) -> Result<Response, Problem> {
     let request = CreateSnapshot { name, path: path.into_bytes() };
-    change.submit(&provider, Role::Admin, ("create a snapshot", request)).await
+    change.submit(&provider, Role::Admin, "create a snapshot", request).await
 }
 
 /// Get a snapshot, with the size of the data that only it retains.
@@ -61,7 +61,7 @@ pub(crate) async fn remove(
     change: ChangeRequest,
     PathParam(name): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("delete a snapshot", RemoveSnapshot { name })).await
+    change.submit(&provider, Role::Admin, "delete a snapshot", RemoveSnapshot { name }).await
 }
 
 /// The part of a snapshot to restore, and its destination.
@@ -84,5 +84,5 @@ pub(crate) async fn restore(
     JsonBody(RestoreSnapshotRequest { path, to }): JsonBody<RestoreSnapshotRequest>,
 ) -> Result<Response, Problem> {
     let request = RestoreSnapshot { name, path: path.into_bytes(), to: to.into_bytes() };
-    change.submit(&provider, Role::Admin, ("restore from a snapshot", request)).await
+    change.submit(&provider, Role::Admin, "restore from a snapshot", request).await
 }

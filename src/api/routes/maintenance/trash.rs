@@ -52,5 +52,5 @@ pub(crate) async fn restore(
     JsonBody(RestoreTrashRequest { to }): JsonBody<RestoreTrashRequest>,
 ) -> Result<Response, Problem> {
     let request = RestoreTrash { cid, path: to.into_bytes() };
-    change.submit(&provider, Role::Admin, ("restore from the trash", request)).await
+    change.submit(&provider, Role::Admin, "restore from the trash", request).await
 }

@@ -43,7 +43,7 @@ impl HttpTransport for Md5Transport {
             authorization.is_some_and(|value| value.as_bytes().starts_with(b"SharedKey"));
         let signer = self.signer.as_ref().filter(|_| has_shared_key);
         if parts.method == Method::PUT && !body.is_empty() && has_shared_key == signer.is_some() {
-            set_md5(&mut parts, (CONTENT_MD5, ""), &body.to_bytes());
+            set_md5(&mut parts, CONTENT_MD5, "", &body.to_bytes());
             if let Some(signer) = signer {
                 signer.sign(&mut parts, None).await.map_err(|error| {
                     Error::new(ErrorKind::Unexpected, "cannot sign the request").set_source(error)

@@ -79,7 +79,7 @@ fn with_packs(
 ) -> Result<PackBackend> {
     let id = directory.id();
     let pack_store = Arc::new(directory.packs()?);
-    PackBackend::new(kind, (directory, pack_store), id, limits, cache_dir)
+    PackBackend::new(kind, directory, pack_store, id, limits, cache_dir)
 }
 
 impl BackendConfig for DirSettings {

@@ -265,7 +265,7 @@ impl DataSet {
             self.additions.submit(piece, add).await?
         } else {
             let signed =
-                signer.create(&scope, (self.settings.wallet, self.settings.payee), sign(&[piece]));
+                signer.create(&scope, self.settings.wallet, self.settings.payee, sign(&[piece]));
             let path = self
                 .provider
                 .create(self.chain.contracts().await?.service, &piece, &signed)

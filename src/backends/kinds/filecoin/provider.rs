@@ -124,7 +124,7 @@ impl Provider {
             let path = format!("pdp/piece/upload/{}", self.id_in(&response)?);
             let len = data.len();
             let body = ("application/octet-stream", data.into());
-            self.0.transfer(len, Method::PUT, (&path, &[]), &[], Some(body)).await?;
+            self.0.transfer(len, Method::PUT, &path, &[], &[], Some(body)).await?;
         }
         let mut polling = Polling::start();
         loop {
@@ -198,7 +198,7 @@ impl Provider {
             request["pieceIds"] = json!(piece_ids);
         }
         let body = ("application/json", request.to_string().into());
-        self.0.exchange(Method::DELETE, (&path, &[]), &[], Some(body)).await.map(drop)
+        self.0.exchange(Method::DELETE, &path, &[], &[], Some(body)).await.map(drop)
     }
 
     /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve it.
@@ -207,7 +207,7 @@ impl Provider {
         let len = (range.end - range.start) as usize;
         let header = format!("bytes={}-{}", range.start, range.end - 1);
         let headers = [(RANGE, header.as_str())];
-        let data = match self.0.transfer(len, Method::GET, (&path, &[]), &headers, None).await {
+        let data = match self.0.transfer(len, Method::GET, &path, &[], &headers, None).await {
             Err(error) if is_absent(&error) => return Ok(None),
             response => response?.whole(len).await?,
         };

@@ -80,7 +80,7 @@ impl Signer {
     }
 
     /// Authorizes a new data set that holds the piece which `add` authorizes.
-    pub fn create(&self, scope: &Scope, (payer, payee): (Address, Address), add: Bytes) -> Bytes {
+    pub fn create(&self, scope: &Scope, payer: Address, payee: Address, add: Bytes) -> Bytes {
         let message =
             message::CreateDataSet { clientDataSetId: scope.data_set, payee, metadata: Vec::new() };
         let no_metadata = Vec::<String>::new;

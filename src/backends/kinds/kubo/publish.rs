@@ -170,8 +170,7 @@ impl Publisher {
         };
         let arguments = [("pin-roots", "true"), ("stats", "false")];
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(feed)));
-        let response =
-            self.rpc.exchange(Method::POST, ("dag/import", &arguments), &[], body).await?;
+        let response = self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
         all_pinned(self.rpc.at(), response, &[holder]).await?;
         Ok(root)
     }

@@ -127,7 +127,7 @@ impl KuboBackend {
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(archive)));
         let arguments = [&UNPINNED[..], &[("stats", "true"), ("offline", "true")]].concat();
         let mut response =
-            self.rpc.exchange(Method::POST, ("dag/import", &arguments), &[], body).await?;
+            self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
         let mut count = 0;
         while let Some(line) = response.line::<Imported>().await? {
             count += line.stats.map_or(0, |stats| stats.block_count);

@@ -69,7 +69,7 @@ impl ObjectBackend {
     pub fn with_packs(self, limits: Limits, cache_dir: Option<&Path>) -> Result<PackBackend> {
         let packs = Arc::new(super::packs::Packs(Arc::clone(&self.bucket)));
         let id = self.bucket.id;
-        PackBackend::new(self.kind(), (Arc::new(self), packs), id, limits, cache_dir)
+        PackBackend::new(self.kind(), Arc::new(self), packs, id, limits, cache_dir)
     }
 
     pub(super) fn refuse_writes(&self) -> Result<()> {

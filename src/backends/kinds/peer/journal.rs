@@ -41,14 +41,14 @@ impl JournalStore for PeerBackend {
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let path = format!("v1/journal/{name}?length={len}");
-        match self.way.send(Method::GET, &path, NOTHING, None).await {
+        match self.way.send(Method::GET, &path, NOTHING.0, NOTHING.1, None).await {
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             response => self.way.read(response?, len as usize).await.map(Some),
         }
     }
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
-        let response = self.way.send(Method::GET, "v1/journal", NOTHING, None).await?;
+        let response = self.way.send(Method::GET, "v1/journal", NOTHING.0, NOTHING.1, None).await?;
         self.way.parse(&self.way.read(response, LISTING_MAX).await?)
     }
 

@@ -117,7 +117,8 @@ impl NodeClient {
         &self,
         method: Method,
         path: &str,
-        (kind, body): (&'static str, Bytes),
+        kind: &'static str,
+        body: Bytes,
         range: Option<String>,
     ) -> Result<Response> {
         let url = self.base.join(path).map_err(|error| {
@@ -217,7 +218,7 @@ impl NodeClient {
     }
 
     async fn about(&self) -> Result<Description> {
-        let answer = self.send(Method::GET, "v1/node", ("", Bytes::new()), None).await?;
+        let answer = self.send(Method::GET, "v1/node", "", Bytes::new(), None).await?;
         let description: Description = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
         let about = &description.about;
         if about.format > FORMAT {
@@ -286,7 +287,8 @@ impl PeerBackend {
     }
 
     async fn ask(&self, method: Method, path: &str, body: (&'static str, Bytes)) -> Result<Bytes> {
-        let answer = self.way.send(method, path, body, None).await?;
+        let (kind, bytes) = body;
+        let answer = self.way.send(method, path, kind, bytes, None).await?;
         self.way.read(answer, ANSWER_MAX).await
     }
 
@@ -405,7 +407,7 @@ impl Backend for PeerBackend {
         }
         let path = format!("ipfs/{cid}?format=raw");
         let header = range.as_ref().map(|r| format!("bytes={}-{}", r.start, r.end - 1));
-        let answer = self.way.send(Method::GET, &path, (RAW, Bytes::new()), header).await?;
+        let answer = self.way.send(Method::GET, &path, RAW, Bytes::new(), header).await?;
         let total = total_of(&answer);
         let data = self.way.read(answer, Block::MAX_LEN).await?;
         let Some(range) = range else { return Ok(data) };

@@ -181,7 +181,7 @@ impl Account for PinataAccount {
         // Request the raw block, so that the gateway does not treat HTML-like data as a web page.
         let arguments = [("format", "raw")];
         let headers = [(ACCEPT, RAW)];
-        match self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await {
+        match self.gateway.exchange(Method::GET, &path, &arguments, &headers, None).await {
             Ok(response) => response.whole(Block::MAX_LEN).await.map(Some),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),

@@ -186,7 +186,7 @@ impl PinataAccount {
         let text = json!({ "keyvalues": keyvalues }).to_string();
         let body = Some(("application/json", Body::from(text)));
         let path = path_of(id)?;
-        let response = self.api.exchange(Method::PUT, (&path, &[]), &[], body).await?;
+        let response = self.api.exchange(Method::PUT, &path, &[], &[], body).await?;
         let now = response.json::<Data<File>>().await?.data;
         let wanted = keyvalues.get(DEAD).and_then(Value::as_str);
         if now.as_ref().is_some_and(|file| file.value(DEAD) != wanted) {

@@ -152,7 +152,7 @@ impl PinataAccount {
         ];
         let body = Body::wrap(in_form(&fields, upload.archive.clone()));
         let body = Some((CONTENT_TYPE, body));
-        let response = self.uploads.exchange(Method::POST, ("files", &[]), &[], body).await?;
+        let response = self.uploads.exchange(Method::POST, "files", &[], &[], body).await?;
         let file = response.json::<Data<File>>().await?.data;
         file.map(|file| file.id).ok_or_else(|| self.wrong("empty response to an upload"))
     }
@@ -212,7 +212,7 @@ impl PinataAccount {
         let metadata = upload.metadata();
         let headers =
             [RESUMABLE, (UPLOAD_LENGTH, len.as_str()), (UPLOAD_METADATA, metadata.as_str())];
-        let response = self.uploads.exchange(Method::POST, ("files", &[]), &headers, None).await?;
+        let response = self.uploads.exchange(Method::POST, "files", &[], &headers, None).await?;
         let at = response.header("location").unwrap_or_default().to_owned();
         let base = self.uploads.base();
         let to = base.join(&at).ok().filter(|_| !at.is_empty());
@@ -225,7 +225,7 @@ impl PinataAccount {
     /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
     /// upload.
     async fn offset_of(&self, at: &str) -> Result<Option<u64>> {
-        let response = self.uploads.exchange(Method::HEAD, (at, &[]), &[RESUMABLE], None).await;
+        let response = self.uploads.exchange(Method::HEAD, at, &[], &[RESUMABLE], None).await;
         match response {
             Ok(response) => Ok(response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
             // Servers report an unknown upload as 404, 410 or a bare 403. Restart it.
@@ -247,7 +247,7 @@ impl PinataAccount {
         let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
         let body = Body::wrap(ChunkedBody::new(part(&upload.archive, offset, CHUNK_BYTES)));
         let body = Some(("application/offset+octet-stream", body));
-        let response = self.uploads.exchange(Method::PATCH, (at, &[]), &headers, body).await?;
+        let response = self.uploads.exchange(Method::PATCH, at, &[], &headers, body).await?;
         if let Some(reported) = response.header("upload-cid")
             && reported != upload.root.to_string()
         {

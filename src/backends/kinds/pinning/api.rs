@@ -181,7 +181,8 @@ impl PinningBackend {
         &self,
         failed: &Request,
         holder: &Cid,
-        (name, len): (&str, Option<u64>),
+        name: &str,
+        len: Option<u64>,
     ) -> Result<Request> {
         self.end(failed).await?;
         self.request_pin(holder, name, len).await

@@ -257,8 +257,12 @@ impl Backend for PinningBackend {
         // Request the empty identity CID, which every gateway serves (Trustless Gateway
         // specification, dedicated probe paths). Staging node failures surface on writes.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
-        let path = ("ipfs/bafkqaaa", &[("format", "raw")][..]);
-        self.gateway.exchange(Method::GET, path, &headers, None).await?.whole(1 << 16).await?;
+        let arguments = [("format", "raw")];
+        self.gateway
+            .exchange(Method::GET, "ipfs/bafkqaaa", &arguments, &headers, None)
+            .await?
+            .whole(1 << 16)
+            .await?;
         Ok(())
     }
 }

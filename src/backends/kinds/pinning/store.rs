@@ -171,7 +171,7 @@ impl PinningBackend {
         let name = self.holders.block_name();
         match known {
             Some(request) if request.state() == State::Failed => {
-                self.retry_pin(request, holder, (name, Some(len))).await
+                self.retry_pin(request, holder, name, Some(len)).await
             }
             Some(request) => Ok(request.clone()),
             None => self.request_pin(holder, name, Some(len)).await,
@@ -235,7 +235,7 @@ impl PinningBackend {
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }
                 let len = wanted.get(holder).copied().filter(|_| name == self.holders.block_name());
-                self.retry_pin(request, holder, (name, len)).await?;
+                self.retry_pin(request, holder, name, len).await?;
             }
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
@@ -266,8 +266,7 @@ impl PinningBackend {
         // node, would not show that the service stores it.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
         let arguments = [("format", "raw")];
-        let response =
-            self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await;
+        let response = self.gateway.exchange(Method::GET, &path, &arguments, &headers, None).await;
         let gone = match response {
             Ok(response) => return response.whole(RESPONSE_MAX).await,
             Err(error) if is_absent(&error) => error,

@@ -243,7 +243,7 @@ impl S3Settings {
         let locking = self.lock.filter(|_| writable).map(|period| {
             let lock = Lock { period, mode: self.lock_mode.unwrap_or("COMPLIANCE") };
             let root = self.root_url(&endpoint);
-            LockingTransport::new(transport.clone(), (credentials(), &region), lock, root)
+            LockingTransport::new(transport.clone(), credentials(), &region, lock, root)
         });
         let made = |class: Option<&str>| {
             let chain = ProvideCredentialChain::new().push(credentials());

@@ -153,7 +153,8 @@ impl Dav {
         &self,
         ctx: &OperationContext,
         at: &str,
-        (depth, what): (&'static str, &'static str),
+        depth: &'static str,
+        what: &'static str,
     ) -> Result<Vec<Resource>> {
         let body = format!(
             "<?xml version=\"1.0\" encoding=\"utf-8\"?><D:propfind xmlns:D=\"DAV:\"><D:prop>{what}\
@@ -282,7 +283,7 @@ impl Dav {
     /// Lists one directory of the backend in key order. Subdirectories end with a slash.
     async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
         let at = self.at(path);
-        let found = match self.find(ctx, &at, ("1", LIST_QUERY)).await {
+        let found = match self.find(ctx, &at, "1", LIST_QUERY).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
@@ -358,7 +359,7 @@ impl Dav {
 
     /// Returns the used and available bytes, if the server reports them (RFC 4331).
     pub async fn room(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
-        let found = self.find(ctx, &self.0.folder, ("0", QUOTA_QUERY)).await?;
+        let found = self.find(ctx, &self.0.folder, "0", QUOTA_QUERY).await?;
         Ok(found.first().map_or((None, None), |one| (one.used, one.available)))
     }
 }
@@ -444,7 +445,7 @@ impl Service for Dav {
     }
 
     async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        let found = self.find(ctx, &self.at(path), ("0", LIST_QUERY)).await?;
+        let found = self.find(ctx, &self.at(path), "0", LIST_QUERY).await?;
         let found = found.first().map(|one| (one.is_folder, one.len));
         match found {
             Some((true, _)) => Ok(RpStat::new(MetadataBuilder::dir().build())),

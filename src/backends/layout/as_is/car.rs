@@ -50,7 +50,7 @@ impl Window<'_> {
 
 /// Returns the offsets of the first section and the end of the data. The inner error describes
 /// damage to the archive.
-async fn bounds(files: &dyn Files, (path, len): (&str, u64)) -> Result<Result<(u64, u64), String>> {
+async fn bounds(files: &dyn Files, path: &str, len: u64) -> Result<Result<(u64, u64), String>> {
     let mut head = Vec::new();
     let mut wanted = READ_MIN;
     loop {
@@ -84,10 +84,11 @@ async fn bounds(files: &dyn Files, (path, len): (&str, u64)) -> Result<Result<(u
 /// Propagates errors from the backend and from `each`.
 pub(super) async fn sections(
     files: &dyn Files,
-    (path, len): (&str, u64),
+    path: &str,
+    len: u64,
     each: EachSection<'_>,
 ) -> Result<Option<String>> {
-    let (mut at, end) = match bounds(files, (path, len)).await? {
+    let (mut at, end) = match bounds(files, path, len).await? {
         Ok(bounds) => bounds,
         Err(damage) => return Ok(Some(damage)),
     };

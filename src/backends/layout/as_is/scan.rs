@@ -260,7 +260,7 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
         rows.push(label::Row { cid: id, offset: offset - base, len });
         Ok::<(), BackendError>(())
     };
-    if let Some(damage) = car::sections(&*source.files, (path, len), &mut each).await? {
+    if let Some(damage) = car::sections(&*source.files, path, len, &mut each).await? {
         let at = source.files.location();
         tracing::warn!(source = at, archive = path, damage, "ignoring rest of damaged archive");
     }

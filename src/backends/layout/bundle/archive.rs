@@ -66,7 +66,7 @@ impl Bundle {
             vec![Ipld::Bytes(block.cid.to_bytes()), len]
         };
         let id = Uuid::from_u128(number.into());
-        let label = label::encode(backend_id, (id, 0), blocks.iter().map(row)).map_err(broken)?;
+        let label = label::encode(backend_id, id, 0, blocks.iter().map(row)).map_err(broken)?;
         let label = Block::raw(label.into());
         let entry = |name: String, id: &Cid, len: usize| {
             let link = Link { cid: raw(id), size: 0, tsize: len as u64 };

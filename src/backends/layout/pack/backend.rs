@@ -104,7 +104,8 @@ impl PackBackend {
     /// `Other` if the index cannot be created.
     pub fn new(
         kind: &'static str,
-        (inner, pack_store): (Arc<dyn Backend>, Arc<dyn PackStore>),
+        inner: Arc<dyn Backend>,
+        pack_store: Arc<dyn PackStore>,
         id: Uuid,
         limits: Limits,
         dir: Option<&Path>,
@@ -325,8 +326,8 @@ impl PackBackend {
             return Ok(Some(Bytes::new()));
         }
         let form = PackFormat::of(&at.pack);
-        let read = self.read_block(at, form.range((at.offset, at.len), &part)).await?;
-        let data = read.map(|read| form.data(read, (id, at.len), &part)).transpose();
+        let read = self.read_block(at, form.range(at.offset, at.len, &part)).await?;
+        let data = read.map(|read| form.data(read, id, at.len, &part)).transpose();
         data.map_err(|why| self.corrupt(&at.pack, &why.to_string()))
     }
 

@@ -50,13 +50,14 @@ pub(super) struct Outline {
 /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
 pub(super) fn outline(
     backend: Uuid,
-    (id, created): (Uuid, i64),
+    id: Uuid,
+    created: i64,
     lens: &[(Cid, u32)],
 ) -> Result<Outline> {
     let message = |error: &dyn std::fmt::Display| damaged(error.to_string());
     let rows =
         lens.iter().map(|(id, len)| vec![Ipld::Bytes(id.to_bytes()), Ipld::Integer((*len).into())]);
-    let label = Block::raw(label::encode(backend, (id, created), rows)?.into());
+    let label = Block::raw(label::encode(backend, id, created, rows)?.into());
     let header = encode_header(&[label.cid]).map_err(|error| message(&error))?;
     let header_len = header.len() as u64;
     let label_len = label.data.len() as u64;
@@ -80,8 +81,13 @@ pub(super) fn outline(
 }
 
 /// Encodes a pack. Fails like [`outline`].
-pub(super) fn seal(backend: Uuid, name: (Uuid, i64), contents: &Contents<'_>) -> Result<Sealed> {
-    let Outline { start, index, label } = outline(backend, name, &contents.rows)?;
+pub(super) fn seal(
+    backend: Uuid,
+    id: Uuid,
+    created: i64,
+    contents: &Contents<'_>,
+) -> Result<Sealed> {
+    let Outline { start, index, label } = outline(backend, id, created, &contents.rows)?;
     let mut out = Buffer::aligned(label.end as usize + index.len());
     out.extend(start);
     for block in contents.blocks() {
@@ -208,7 +214,7 @@ mod tests {
     const NOW: i64 = 1_794_000_000;
 
     fn seal(backend: Uuid, blocks: &[Block]) -> Result<Sealed> {
-        super::seal(backend, (Uuid::new_v4(), NOW), &Contents::of(blocks))
+        super::seal(backend, Uuid::new_v4(), NOW, &Contents::of(blocks))
     }
 
     fn blocks(count: usize) -> Vec<Block> {

@@ -341,7 +341,6 @@ impl PackBackend {
 
     /// Deduplicates the blocks and seals them into full packs. Also returns the old and new
     /// `(pack, position)` of each block.
-    #[expect(clippy::type_complexity, reason = "from and to, of each block")]
     async fn seal_all(
         &self,
         form: PackFormat,

@@ -50,11 +50,15 @@ impl PackFormat {
         name: (Uuid, i64),
         contents: &Contents<'_>,
     ) -> Result<Sealed> {
+        let (id, created) = name;
         match self {
-            Self::Car => car::seal(backend, name, contents),
-            Self::Parquet => {
-                parquet::seal(backend, name, &contents.blocks().collect::<Result<Vec<_>, _>>()?)
-            }
+            Self::Car => car::seal(backend, id, created, contents),
+            Self::Parquet => parquet::seal(
+                backend,
+                id,
+                created,
+                &contents.blocks().collect::<Result<Vec<_>, _>>()?,
+            ),
         }
     }
 
@@ -122,7 +126,7 @@ impl PackFormat {
     }
 
     /// Returns the pack range to read for `part` of the block at `offset` with `len` bytes.
-    pub(super) fn range(self, (offset, len): (u64, u32), part: &Range<u64>) -> Range<u64> {
+    pub(super) fn range(self, offset: u64, len: u32, part: &Range<u64>) -> Range<u64> {
         match self {
             Self::Car => offset + part.start..offset + part.end,
             Self::Parquet => offset..offset + parquet_page::most(len),
@@ -133,10 +137,10 @@ impl PackFormat {
     /// pack. It is a copy, because a slice would keep all of `bytes` in memory.
     pub(super) fn block(self, bytes: &Bytes, start: u64, row: &Row) -> Option<Block> {
         let whole = 0..u64::from(row.len);
-        let range = self.range((row.offset, row.len), &whole);
+        let range = self.range(row.offset, row.len, &whole);
         let index = |offset: u64| offset.saturating_sub(start).min(bytes.len() as u64) as usize;
         let stored = bytes.slice(index(range.start)..index(range.end));
-        let data = self.data(stored, (&row.cid, row.len), &whole).ok()?;
+        let data = self.data(stored, &row.cid, row.len, &whole).ok()?;
         Some(Block { cid: row.cid, data: Bytes::copy_from_slice(&data) }).filter(Block::is_intact)
     }
 
@@ -147,12 +151,7 @@ impl PackFormat {
     ///
     /// # Errors
     /// Fails if the bytes are truncated or do not belong to this block.
-    pub(super) fn data(
-        self,
-        read: Bytes,
-        (id, len): (&Cid, u32),
-        part: &Range<u64>,
-    ) -> Result<Bytes> {
+    pub(super) fn data(self, read: Bytes, id: &Cid, len: u32, part: &Range<u64>) -> Result<Bytes> {
         let wanted = part.start as usize..part.end as usize;
         if self == Self::Car {
             return if read.len() == wanted.len() {

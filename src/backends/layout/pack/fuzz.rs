@@ -30,9 +30,9 @@ pub fn fuzz_pack(input: &[u8]) {
         }
         for row in rows.iter().filter(|row| form.is_within(row, len)) {
             let whole = 0..u64::from(row.len);
-            let range = form.range((row.offset, row.len), &whole);
+            let range = form.range(row.offset, row.len, &whole);
             let read = pack.slice(range.start as usize..range.end.min(len) as usize);
-            drop(form.data(read, (&row.cid, row.len), &whole));
+            drop(form.data(read, &row.cid, row.len, &whole));
         }
     }
 }

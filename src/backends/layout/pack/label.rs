@@ -99,7 +99,8 @@ pub(super) enum Read {
 /// Fails if there are no blocks, or too many.
 pub(crate) fn encode(
     backend: Uuid,
-    (id, created): (Uuid, i64),
+    id: Uuid,
+    created: i64,
     rows: impl Iterator<Item = Vec<Ipld>>,
 ) -> Result<Vec<u8>> {
     let rows: Vec<Ipld> = rows.map(Ipld::List).collect();

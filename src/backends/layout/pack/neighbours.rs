@@ -44,7 +44,7 @@ impl PackBackend {
         }
         let Some(label) = self.read_label(pack, len).await? else { return Ok(Vec::new()) };
         let rows = wanted(&label.rows);
-        let range_of = |row: &Row| form.range((row.offset, row.len), &(0..row.len.into()));
+        let range_of = |row: &Row| form.range(row.offset, row.len, &(0..row.len.into()));
         let is_adjacent = |one: &Row, next: &Row| next.offset <= range_of(one).end + MAX_GAP;
         let mut blocks = Vec::new();
         for run in window(&rows, at.offset).chunk_by(is_adjacent) {

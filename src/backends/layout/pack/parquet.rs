@@ -75,7 +75,7 @@ fn properties() -> Result<WriterProperties, ParquetError> {
 ///
 /// # Errors
 /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
-pub(super) fn seal(backend: Uuid, (id, created): (Uuid, i64), blocks: &[Block]) -> Result<Sealed> {
+pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> Result<Sealed> {
     let message = |error: ParquetError| damaged(error.to_string());
     let schema = Arc::new(parse_message_type(SCHEMA).map_err(message)?);
     let properties = Arc::new(properties().map_err(message)?);
@@ -115,7 +115,7 @@ pub(super) fn seal(backend: Uuid, (id, created): (Uuid, i64), blocks: &[Block]) 
             Ipld::Integer(row.offset.into()),
         ]
     });
-    let label = label::encode(backend, (id, created), encoded)?;
+    let label = label::encode(backend, id, created, encoded)?;
     writer.write_all(&label).map_err(damaged)?;
     let where_it_is = format!("{end} {} {}", label.len(), cid::of_raw(&label));
     writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), where_it_is));
@@ -256,15 +256,15 @@ mod tests {
 
     fn made(count: usize) -> (Vec<Block>, Sealed) {
         let blocks = blocks(count);
-        let sealed = seal(Uuid::nil(), (Uuid::new_v4(), CREATED), &blocks).unwrap();
+        let sealed = seal(Uuid::nil(), Uuid::new_v4(), CREATED, &blocks).unwrap();
         (blocks, sealed)
     }
 
     fn data(bytes: &Bytes, row: &Row, part: &std::ops::Range<u64>) -> Result<Bytes> {
-        let range = PackFormat::Parquet.range((row.offset, row.len), part);
+        let range = PackFormat::Parquet.range(row.offset, row.len, part);
         let end = (range.end as usize).min(bytes.len());
         let read = bytes.slice((range.start as usize).min(end)..end);
-        PackFormat::Parquet.data(read, (&row.cid, row.len), part)
+        PackFormat::Parquet.data(read, &row.cid, row.len, part)
     }
 
     #[test]
@@ -298,7 +298,7 @@ mod tests {
                 }
             }
         }
-        assert!(seal(Uuid::nil(), (Uuid::nil(), 0), &[]).is_err());
+        assert!(seal(Uuid::nil(), Uuid::nil(), 0, &[]).is_err());
     }
 
     #[test]
@@ -331,7 +331,7 @@ mod tests {
         assert!(read == blocks);
         // Text is compressed.
         let text = Block::raw(b"to be or not to be, ".repeat(5000).into());
-        let sealed = seal(Uuid::nil(), (Uuid::nil(), 0), std::slice::from_ref(&text)).unwrap();
+        let sealed = seal(Uuid::nil(), Uuid::nil(), 0, std::slice::from_ref(&text)).unwrap();
         assert!(sealed.bytes.len() < text.data.len() / 10);
     }
 

@@ -327,7 +327,7 @@ impl View<'_> {
     fn scan_from(&self, layer: usize, range: (&[u8], &[u8]), visit: &mut Visit<'_>) -> Result<()> {
         if let Some((memtable, watermark)) = self.layers().nth(layer) {
             let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range, visit);
-            return scan_over((|| memtable.rows.read(), watermark), range, lower, visit);
+            return scan_over(|| memtable.rows.read(), watermark, range, lower, visit);
         }
         for row in self.tables.range(self.tree.keyspace(range.0), range.0..range.1) {
             let (key, value) = row.into_inner().map_err(|error| self.tree.read_error(&error))?;

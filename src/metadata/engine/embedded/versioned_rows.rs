@@ -167,7 +167,7 @@ impl VersionedRows {
     }
 
     /// Adds to `order` the keys that the tables of `start..end` gained since their last scan.
-    fn sort_new_keys(&self, order: &mut Order, (start, end): (&[u8], &[u8])) {
+    fn sort_new_keys(&self, order: &mut Order, start: &[u8], end: &[u8]) {
         let table_of = |key: &[u8]| key.first().copied().unwrap_or(0);
         for table in table_of(start)..=table_of(end).saturating_sub(u8::from(end.len() == 1)) {
             let from = order.until.insert(table, self.watermark()).unwrap_or(0);
@@ -198,7 +198,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
             let rows = (self.rows)();
             let mut order = rows.order.lock();
             if self.len == PAGE.0 {
-                rows.sort_new_keys(&mut order, self.range);
+                let (start, end) = self.range;
+                rows.sort_new_keys(&mut order, start, end);
             }
             self.page.0.clear();
             self.at = 0;
@@ -236,7 +237,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
 /// Scans `range` with `rows`, as of `watermark`, overlaid on the scan `lower`. The guard that
 /// `rows` returns is not held while `visit` runs.
 pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
-    (rows, watermark): (impl Fn() -> R, usize),
+    rows: impl Fn() -> R,
+    watermark: usize,
     range: (&[u8], &[u8]),
     lower: impl FnOnce(&mut Visit<'_>) -> Result<(), MetadataError>,
     visit: &mut Visit<'_>,

@@ -134,7 +134,7 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
 /// Handles the data after `end`, the last complete record in the file at `start`, and in the
 /// `later` files. Data that was never synced is set aside. If it had been synced, this reports
 /// corruption and changes nothing.
-fn truncate_torn_tail(dir: &Path, (start, end): (u64, u64), later: &[u64]) -> Result<()> {
+fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result<()> {
     let mut tails = Vec::new();
     for (first, whole) in later.iter().map(|first| (*first, 0)).chain([(start, end - start)]) {
         let path = path_of(dir, first);
@@ -189,7 +189,7 @@ impl Wal {
             }
             let has_next_file = starts.first() == Some(&end);
             if !has_next_file {
-                truncate_torn_tail(dir, (start, end), &starts)?;
+                truncate_torn_tail(dir, start, end, &starts)?;
             }
             let file = File::options().write(true).open(&path).map_err(io_error)?;
             file.sync_data().map_err(io_error)?;

@@ -26,7 +26,7 @@ use crate::replication::history::{
 };
 use crate::replication::journal::segments::{self, Segment};
 use crate::replication::machine::BackendAccess;
-use crate::replication::ownership::{Claim, ClaimState, Claims, OwnerRecord, claim_prefix};
+use crate::replication::ownership::{Claim, ClaimState, Claims, claim_prefix};
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Block, Cid, cid};
 
@@ -214,12 +214,13 @@ impl<'c> Publisher<'c> {
             }
             return Ok(true);
         }
-        let ways = (checkpointer.registry.as_ref(), &checkpointer.bridge);
         if manifest.sequence == have
             && checkpointer.remote_checks.is_lost(
                 id,
-                ways,
-                (&manifest, &cid),
+                &checkpointer.registry,
+                &checkpointer.bridge,
+                &manifest,
+                &cid,
                 checkpointer.clock.now(),
             )
         {
@@ -296,8 +297,12 @@ impl<'c> Publisher<'c> {
         if must_claim {
             let own: Vec<String> = note.claim.iter().chain(&session.previous).cloned().collect();
             if let Some(claim) = claims.highest() {
-                let wait = (&checkpointer.shutdown, &(|_: &OwnerRecord, _| ()) as &dyn Fn(&_, _));
-                if session.ownership.live_owner(source, claim, &own, wait)?.is_some() {
+                let shutdown = &checkpointer.shutdown;
+                if session
+                    .ownership
+                    .live_owner(source, claim, &own, shutdown, &|_, _| ())?
+                    .is_some()
+                {
                     let location = source.backend.location();
                     return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
                 }
@@ -372,8 +377,8 @@ impl<'c> Publisher<'c> {
             return segments::list(source, own.volume);
         }
         let verify = || checkpointer.session.ownership.verify(self.id, source).map(drop);
-        let fence = || segments::fence_others(source, (own.volume, Some(own.stream)), &verify);
-        checkpointer.streams.audit((self.id, own.stream), fence)
+        let fence = || segments::fence_others(source, own.volume, Some(own.stream), &verify);
+        checkpointer.streams.audit(self.id, own.stream, fence)
     }
 
     /// Returns a head with the journal records that follow it. An owner skips those that it knows.

@@ -129,7 +129,8 @@ impl Checkpointer {
         previous: Option<&Manifest>,
         base: bool,
         sequence: u64,
-        (policy, policies): (Policy, BTreeMap<String, String>),
+        policy: Policy,
+        policies: BTreeMap<String, String>,
     ) -> Result<Option<(Manifest, Cid)>> {
         // Other nodes take the list of backends with the highest sequence, so a new list needs one.
         let has_same_backends = previous.is_none_or(|old| old.backends == self.listed_backends());

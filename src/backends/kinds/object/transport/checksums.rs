@@ -41,7 +41,7 @@ fn md5(body: &[u8]) -> String {
 }
 
 /// Sets the header `name` to `prefix` and the MD5 of `body`.
-pub(crate) fn set_md5(request: &mut Parts, (name, prefix): (&'static str, &str), body: &[u8]) {
+pub(crate) fn set_md5(request: &mut Parts, name: &'static str, prefix: &str, body: &[u8]) {
     // Base64 is always a valid value.
     if let Ok(value) = HeaderValue::try_from(format!("{prefix}{}", md5(body))) {
         request.headers.insert(name, value);
@@ -81,7 +81,7 @@ impl Checksums {
     /// Adds a checksum that needs no signature. Returns whether the request now has two.
     pub(super) fn add_to(&self, request: &mut Parts, body: &[u8]) -> bool {
         if has_query(request, "uploadType=media") {
-            set_md5(request, ("x-goog-hash", "md5="), body);
+            set_md5(request, "x-goog-hash", "md5=", body);
         }
         let adds_second = request.method == Method::PUT
             && request.headers.contains_key(CRC32C)
@@ -89,7 +89,7 @@ impl Checksums {
             && !self.are_confirmed()
             && !self.refuses_both.load(Ordering::Acquire);
         if adds_second {
-            set_md5(request, (CONTENT_MD5, ""), body);
+            set_md5(request, CONTENT_MD5, "", body);
         }
         adds_second
     }
@@ -143,7 +143,8 @@ mod tests {
     const MD5: (&str, &str) = (CONTENT_MD5, "kAFQmDzST7DWlj99KOF/cg==");
     const AZURE: (&str, &str) = ("x-ms-version", "1");
 
-    fn put(uri: &str, (name, value): (&str, &str)) -> Parts {
+    fn put(uri: &str, header: (&str, &str)) -> Parts {
+        let (name, value) = header;
         http::Request::put(uri).header(name, value).body(()).unwrap().into_parts().0
     }
 

@@ -63,7 +63,8 @@ pub(crate) struct LockingTransport {
 impl LockingTransport {
     pub(in crate::backends::kinds::s3) fn new(
         inner: Transport,
-        (credentials, region): (Credentials, &str),
+        credentials: Credentials,
+        region: &str,
         lock: Lock,
         root: String,
     ) -> Self {
@@ -89,7 +90,9 @@ impl LockingTransport {
 
     async fn send(
         &self,
-        (method, key, query): (Method, &str, &str),
+        method: Method,
+        key: &str,
+        query: &str,
         headers: HeaderMap,
         body: String,
     ) -> Result<(HeaderMap, Buffer)> {
@@ -112,7 +115,7 @@ impl LockingTransport {
         until: SystemTime,
     ) -> Result<Option<String>> {
         let (headers, _) =
-            self.send((Method::PUT, key, ""), self.lock_headers(until)?, text.into()).await?;
+            self.send(Method::PUT, key, "", self.lock_headers(until)?, text.into()).await?;
         Ok(headers.get("x-amz-version-id").and_then(|id| id.to_str().ok()).map(str::to_owned))
     }
 
@@ -123,20 +126,20 @@ impl LockingTransport {
             self.lock.mode,
             date(until)
         );
-        self.send((Method::PUT, key, "?retention"), HeaderMap::new(), body).await.map(drop)
+        self.send(Method::PUT, key, "?retention", HeaderMap::new(), body).await.map(drop)
     }
 
     /// Returns the end of an object's lock, if the response has one.
     pub(super) async fn retention(&self, key: &str) -> Result<Option<SystemTime>> {
         let (_, body) =
-            self.send((Method::GET, key, "?retention"), HeaderMap::new(), String::new()).await?;
+            self.send(Method::GET, key, "?retention", HeaderMap::new(), String::new()).await?;
         let until = element(&String::from_utf8_lossy(&body.to_vec()), "RetainUntilDate");
         Ok(until.and_then(|text| humantime::parse_rfc3339(&text).ok()))
     }
 
     pub(super) async fn delete_version(&self, key: &str, version: &str) -> Result<()> {
         let query = format!("?versionId={}", percent_encode_path(version));
-        self.send((Method::DELETE, key, &query), HeaderMap::new(), String::new()).await.map(drop)
+        self.send(Method::DELETE, key, &query, HeaderMap::new(), String::new()).await.map(drop)
     }
 }
 
@@ -145,7 +148,7 @@ impl HttpTransport for LockingTransport {
         let (mut parts, body) = request.into_parts();
         if parts.method == Method::PUT {
             if !parts.headers.contains_key("x-amz-checksum-crc32c") {
-                set_md5(&mut parts, (CONTENT_MD5, ""), &body.to_bytes());
+                set_md5(&mut parts, CONTENT_MD5, "", &body.to_bytes());
             }
             // Only the last folder counts, because the prefix may have one of that name.
             let folder = parts.uri.path().rsplit_once('/').map_or("", |(folder, _)| folder);

@@ -61,7 +61,7 @@ impl Encoding {
         at: Timestamp,
         contents: &Contents<'_>,
     ) -> Result<(String, Sealed)> {
-        let outline = car::outline(backend, (Uuid::new_v4(), at.seconds), &contents.rows)?;
+        let outline = car::outline(backend, Uuid::new_v4(), at.seconds, &contents.rows)?;
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
         let mut bytes = Buffer::aligned(len + len / 32 + 4 * PADDING_STEP);

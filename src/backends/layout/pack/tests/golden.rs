@@ -55,11 +55,11 @@ fn parquet_packs_match_golden_files() {
         assert_eq!(form.scan(backend, &bytes).rows, label.rows);
         for (row, block) in label.rows.iter().zip(&blocks) {
             let whole = 0..block.data.len() as u64;
-            let range = form.range((row.offset, row.len), &whole);
+            let range = form.range(row.offset, row.len, &whole);
             let end = range.end.min(bytes.len() as u64);
             let read = bytes.slice(range.start as usize..end as usize);
             assert_eq!(row.cid, block.cid);
-            assert_eq!(form.data(read, (&row.cid, row.len), &whole).unwrap(), block.data);
+            assert_eq!(form.data(read, &row.cid, row.len, &whole).unwrap(), block.data);
         }
         let at = Timestamp { seconds: 1_794_000_000, nanoseconds: 0 };
         assert!(is_pack(&pack_name(form, at, &bytes)));

@@ -94,7 +94,8 @@ impl Fixture {
             pack_store,
             PackBackend::new(
                 "memory",
-                (inner, dynamic),
+                inner,
+                dynamic,
                 Uuid::nil(),
                 limits,
                 self.index_dir.as_deref(),
